@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::env::clock::{self, Instant};
-use crate::proto::lease::{self, LeaseRefusal, LeaseUse, LeaseVerdict};
+use crate::proto::lease::{self, LeaseCheck, LeaseRefusal, LeaseVerdict};
 use crate::proto::sequencer::{
     Error, Hold, Rejection, Request, Response, RevisionBounds, generation_of,
 };
@@ -102,7 +102,7 @@ pub struct Allocation {
 enum Caller {
     Allocate(
         u32,
-        Vec<LeaseUse>,
+        Vec<LeaseCheck>,
         Box<dyn FnOnce(Result<Allocation, Error>) + Send>,
     ),
     Current(oneshot::Sender<Result<RevisionBounds, Error>>),
@@ -110,7 +110,7 @@ enum Caller {
 
 impl Caller {
     /// Returns the number of revisions to allocate, and the leases to check.
-    fn request(&self) -> (u32, &[LeaseUse]) {
+    fn request(&self) -> (u32, &[LeaseCheck]) {
         match self {
             Self::Allocate(count, uses, _) => (*count, uses),
             Self::Current(_) => (0, &[]),
@@ -120,7 +120,9 @@ impl Caller {
     /// Returns an upper bound on the caller's share of the encoded request, in bytes.
     fn size(&self) -> usize {
         let uses = self.request().1.iter();
-        16 + uses.map(|it| 24 + it.key.as_bytes().len()).sum::<usize>()
+        16 + uses
+            .map(|(it, _)| 24 + it.key.as_bytes().len())
+            .sum::<usize>()
     }
 }
 
@@ -161,7 +163,7 @@ impl SequencerClient {
     pub fn allocate(
         &self,
         count: u32,
-        uses: Vec<LeaseUse>,
+        uses: Vec<LeaseCheck>,
         done: impl FnOnce(Result<Allocation, Error>) + Send + 'static,
     ) {
         if let Err(unsent) = self
@@ -519,7 +521,7 @@ impl Pipeline {
         let uses = callers.iter().flat_map(|it| it.request().1).cloned();
         let request = match count {
             0 => Request::Current,
-            _ => Request::Allocate(count, uses.collect()),
+            _ => Request::allocate(count, uses.collect()),
         };
         Batch {
             callers,

@@ -130,6 +130,7 @@ methods! {
     PLACEMENT_COPY_HISTORY "copy-history": proto::stats::HistoryRequest
         => Pd<Vec<proto::stats::HistoryItem>>,
     KV_DU_WITH_SEPARATOR "du-with-separator": (kv::DuRequest, u8) => Kv<Breakdown>,
+    KV_WRITE_WITH_NONCES "write-with-nonces": kv::WriteWithNoncesRequest => Kv<kv::WriteOutcome>,
 }
 
 const fn message<T: Serialize + DeserializeOwned>(method: u16, name: &'static str) -> Message {

@@ -278,7 +278,9 @@ impl StoreMetrics {
             Err(Rejection::Failed(_)) => SequencerResult::Failed,
         };
         self.sequencer_requests[result].increment(1);
-        if let (&Request::Allocate(count, _), Ok(_)) = (request, response) {
+        if let Request::Allocate(count, _) | Request::AllocateWithNonces(count, _) = *request
+            && response.is_ok()
+        {
             self.allocated_revisions.increment(count.into());
         }
     }

@@ -143,6 +143,7 @@ pub(crate) async fn run(layout: Layout, world: &SimWorld, seed: u64) -> Result<(
             "a watch of foreign keys was accepted"
         );
         race_revocations(Session(router, root), session).await?;
+        race_grants(Session(router, root), session, round).await?;
 
         // A new password ends the login (401). A revoked role leaves it without rights (403).
         let (path, body, denied) = match round % 2 {
@@ -212,6 +213,25 @@ async fn race_revocations(root: Session<'_>, user: Session<'_>) -> Result<()> {
             "a revocation deleted a foreign key"
         );
         root.change("lease/revoke", lease).await?;
+    }
+    Ok(())
+}
+
+/// Only its owner may attach the first key to a lease. Races a put by `user` against the grant by
+/// `root`, so that the router checks the put before the lease exists. The put must fail.
+async fn race_grants(root: Session<'_>, user: Session<'_>, round: usize) -> Result<()> {
+    for delay_ms in (0..40).step_by(4) {
+        // The simulation's other clients use no negative IDs.
+        let id = format!("-{}{delay_ms:02}", round + 1);
+        let grant = json!({"ID": id, "TTL": 30});
+        let put = async {
+            sleep(Duration::from_millis(delay_ms)).await;
+            let put = json!({"key": OWN_KEY, "lease": id});
+            user.call("kv/put", &put).await.0
+        };
+        let (status, _) = tokio::join!(put, root.call("lease/grant", &grant));
+        ensure!(status != 200, "a put attached a key to a foreign lease");
+        root.change("lease/revoke", json!({"ID": id})).await?;
     }
     Ok(())
 }

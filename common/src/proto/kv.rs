@@ -10,7 +10,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::lease::{Lease, LeaseRefusal};
+use super::lease::{Lease, LeaseNonces, LeaseRefusal};
 use super::txn::{
     LockInfo, LockKeysResponse, PreparedTxn, SecondaryActions, TxnStep, TxnTimestamp,
 };
@@ -405,6 +405,18 @@ pub struct IdempotentWriteRequest {
     pub write: WriteRequest,
     /// Its idempotency key.
     pub idempotency_key: IdempotencyKey,
+}
+
+/// A write of a client that may use only some leases.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteWithNoncesRequest {
+    /// The write.
+    pub write: WriteRequest,
+    /// As in [`IdempotentWriteRequest`], if the client has sent one.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// The leases that the router has checked. They are not part of the write's identity, so a
+    /// retry may have others.
+    pub nonces: LeaseNonces,
 }
 
 /// The mechanism by which a replica ensures a read's consistency.

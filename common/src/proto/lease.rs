@@ -2,6 +2,7 @@
 //! the spans in which they may have keys. A lease has *ended* once it is revoked or has expired.
 //! Routers then delete its keys, and remove the lease.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -132,13 +133,23 @@ pub struct LeaseUse {
     pub key: Key,
 }
 
+/// The [nonce](Lease::nonce) of each lease that a router has authorized a client to put keys with.
+///
+/// Another user can grant the same ID between that check and the write. So the sequencer treats a
+/// lease with another nonce as not found. A lease that is not listed may have any nonce.
+pub type LeaseNonces = BTreeMap<LeaseId, u64>;
+
+/// A put, and the nonce that its lease must have, if the write's [`LeaseNonces`] list one.
+pub type LeaseCheck = (LeaseUse, Option<u64>);
+
 /// The result of checking a [`LeaseUse`].
 pub type LeaseVerdict = Result<(), LeaseRefusal>;
 
 /// The reason why a lease does not accept a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum LeaseRefusal {
-    /// Neither the lease nor any of its keys exists.
+    /// Neither the lease nor any of its keys exists, or its ID belongs to another grant than the
+    /// one that the router has checked.
     #[error("it does not exist")]
     NotFound,
     /// The lease has ended or is [about to](Op::Fence), but its keys may still exist. Their

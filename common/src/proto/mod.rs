@@ -82,6 +82,9 @@ pub mod method {
     pub const KV_HAS_IDEMPOTENCY_KEY: u16 = 0x0118;
     /// Like [`KV_DU`], with a separator byte after the request. Since cluster version 0.5.
     pub const KV_DU_WITH_SEPARATOR: u16 = 0x0119;
+    /// [`super::kv::WriteWithNoncesRequest`] → `Result<WriteOutcome, kv::Error>`. Since cluster
+    /// version 0.5.
+    pub const KV_WRITE_WITH_NONCES: u16 = 0x011a;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;

@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::lease::{LeaseUse, LeaseVerdict};
+use super::lease::{LeaseCheck, LeaseUse, LeaseVerdict};
 use super::method;
 use crate::types::principal::PrincipalId;
 use crate::types::revision::Revision;
@@ -171,15 +171,38 @@ pub enum Request {
     /// Fails with [`Error::Compacted`] while a hold delays a [`Request::CompactNow`]. Needs cluster
     /// version 0.5.
     CheckCompaction,
+    /// Like [`Request::Allocate`], but a use can name the [nonce](super::lease::LeaseNonces) that
+    /// its lease must have. Needs cluster version 0.5.
+    AllocateWithNonces(u32, Vec<LeaseCheck>),
 }
 
 impl Request {
+    /// Returns the request that allocates `count` revisions and checks `uses`. Only writes at
+    /// cluster version 0.5 have nonces, so the sequencer supports the result.
+    pub fn allocate(count: u32, uses: Vec<LeaseCheck>) -> Self {
+        if uses.iter().any(|(_, nonce)| nonce.is_some()) {
+            Self::AllocateWithNonces(count, uses)
+        } else {
+            Self::Allocate(count, uses.into_iter().map(|(put, _)| put).collect())
+        }
+    }
+
+    /// Returns the puts to check, each with the nonce that its lease must have, if any.
+    pub fn lease_uses(&self) -> Vec<(&LeaseUse, Option<u64>)> {
+        match self {
+            Self::Allocate(_, uses) => uses.iter().map(|put| (put, None)).collect(),
+            Self::AllocateWithNonces(_, uses) => uses.iter().map(|(put, it)| (put, *it)).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the RPC method that carries this request, which determines who may send it.
     pub fn method(&self) -> u16 {
         match self {
-            Self::Allocate(..) | Self::InvalidateHistory | Self::CompactPastHolds(_) => {
-                method::SEQUENCER_ADVANCE
-            }
+            Self::Allocate(..)
+            | Self::AllocateWithNonces(..)
+            | Self::InvalidateHistory
+            | Self::CompactPastHolds(_) => method::SEQUENCER_ADVANCE,
             _ => method::SEQUENCER,
         }
     }

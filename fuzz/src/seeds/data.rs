@@ -212,6 +212,11 @@ fn writes() -> Vec<Seed> {
         write: plain.clone(),
         idempotency_key: idempotency_key(),
     };
+    let with_nonces = kv::WriteWithNoncesRequest {
+        write: plain.clone(),
+        idempotency_key: Some(idempotency_key()),
+        nonces: [(LeaseId(7), 9)].into(),
+    };
     let committed = WriteOutcome::Committed(Box::new(CommittedTxn {
         conditions_met: true,
         revision: Revision(8),
@@ -227,6 +232,7 @@ fn writes() -> Vec<Seed> {
         ),
         message("write", "-txn", &transaction),
         message("idempotent-write", "", &idempotent),
+        message("write-with-nonces", "", &with_nonces),
         message("write-response", "", &Ok::<_, kv::Error>(committed)),
     ]
 }

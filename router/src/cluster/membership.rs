@@ -141,6 +141,12 @@ impl Membership {
         !self.authorizer.is_ready() || !self.routing.is_ready()
     }
 
+    /// Returns true once a heartbeat has told the router the cluster version. Until then, it
+    /// assumes the oldest one that it supports.
+    pub(crate) fn knows_cluster_version(&self) -> bool {
+        self.placement.versions().state().is_some()
+    }
+
     /// Returns the reason why requests fail before the router sends them to a store, if they do.
     pub(crate) fn rejection_reason(&self) -> Option<String> {
         let reason = if self.shutdown.is_cancelled() {

@@ -153,11 +153,9 @@ impl Sequencer {
 
             // Check the leases after the allocation. A put that they accept then has a revision
             // from before the end of its lease, and the deletion of the lease's keys waits for it.
-            match &request {
-                Request::Allocate(_, uses) if !uses.is_empty() => {
-                    Ok((bounds, self.check_leases(&leader, uses)))
-                }
-                _ => Ok((bounds, Vec::new())),
+            match &request.lease_uses()[..] {
+                [] => Ok((bounds, Vec::new())),
+                uses => Ok((bounds, self.check_leases(&leader, uses))),
             }
         };
         let response = serve.await;
@@ -185,7 +183,7 @@ impl Sequencer {
         // Respond from memory, or choose the operation to commit.
         let op = match *request {
             Request::Current => return leader.bounds(),
-            Request::Allocate(count, _) => loop {
+            Request::Allocate(count, _) | Request::AllocateWithNonces(count, _) => loop {
                 let wall_ms = clock::wall_ms();
                 match leader
                     .with_counter(|counter, state| counter.allocate(state, count, wall_ms))?

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::future::{try_join, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_tests::{ClusterOptions, TlsCluster};
@@ -77,6 +78,95 @@ impl User {
         let lease = json!({"id": id.to_string(), "ttl": 600});
         self.expect("POST /v1/leases", lease, 201).await.map(drop)
     }
+}
+
+/// Returns a request of each kind that attaches a key under `b/` to a lease: a put, a transaction
+/// in one range, one across the split at `b/m`, and one that needs span locks.
+fn attaching_requests(id: u64) -> [(String, Value); 4] {
+    let lease = id.to_string();
+    let put = |key: &str| json!({"put": {"key": key, "value": "1", "lease": lease}});
+    let [key, range_end] = ["b/d", "b/e"].map(|it| BASE64_STANDARD.encode(it));
+    let locked = json!({
+        "compare": [{"key": key, "range_end": range_end, "target": "VERSION", "result": "LESS",
+            "version": "1000000"}],
+        "success": [{"request_put": {"key": key, "lease": lease}}],
+    });
+    [
+        (format!("PUT /v1/kv/b/a?lease={id}"), json!(1)),
+        ("POST /v1/txn".into(), json!({"then": [put("b/b")]})),
+        (
+            "POST /v1/txn".into(),
+            json!({"then": [put("b/c"), put("b/x")]}),
+        ),
+        ("POST /v3/kv/txn".into(), locked),
+    ]
+}
+
+/// The other tenant knows the ID that the owner is about to grant, and keeps writing with it. Its
+/// rights are checked while the ID is unused, or while it has that ID itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_tenant_cannot_attach_a_key_while_the_owner_grants_the_lease() -> Result<()> {
+    let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::servers(1)).await?;
+    let root = User::root(&cluster).await?;
+    let owner = root.create("owner", "a/", 0).await?;
+    let other = root.create("other", "b/", 0).await?;
+    cluster.admin().split("b/m").await?;
+
+    for id in 1..=80 {
+        let (request, body) = &attaching_requests(id)[id as usize / 2 % 4];
+        let path = format!("/v1/leases/{id}");
+        let is_reused = id % 2 == 0;
+        if is_reused {
+            other.grant(id).await?;
+            let (status, response) = other.send(request, body.clone()).await?;
+            ensure!(status < 300, "{request}: {status} {response}");
+        }
+
+        let is_granted = AtomicBool::new(false);
+        let grant = async {
+            if is_reused {
+                let revoke = format!("DELETE {path}");
+                other.expect(&revoke, Value::Null, 204).await?;
+            }
+            owner.grant(id).await?;
+            is_granted.store(true, Ordering::Relaxed);
+            anyhow::Ok(())
+        };
+        let attach = |_| async {
+            while !is_granted.load(Ordering::Relaxed) {
+                other.send(request, body.clone()).await?;
+            }
+            anyhow::Ok(())
+        };
+        try_join(try_join_all((0..8).map(attach)), grant).await?;
+
+        let lease = root
+            .expect(&format!("GET {path}"), Value::Null, 200)
+            .await?;
+        ensure!(lease["keys"] == json!([]), "{request} {body}: {lease}");
+    }
+    Ok(())
+}
+
+/// The router finds no lease when it checks the retry, but must not reject it for that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_of_a_put_gets_its_outcome_after_the_lease_has_ended() -> Result<()> {
+    let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::servers(1)).await?;
+    let owner = User::root(&cluster).await?.create("owner", "a/", 0).await?;
+    let put = async |idempotency_key| {
+        let request = owner.http.put(format!("{}/v1/kv/a/k?lease=7", owner.url));
+        let request = request.header("Idempotency-Key", idempotency_key);
+        anyhow::Ok(request.bearer_auth(&owner.token).send().await?.status())
+    };
+
+    owner.grant(7).await?;
+    ensure!(put("first").await? == 201);
+    owner
+        .expect("DELETE /v1/leases/7", Value::Null, 204)
+        .await?;
+    ensure!(put("first").await? == 201);
+    ensure!(put("second").await? == 404);
+    Ok(())
 }
 
 /// The owner keeps attaching and deleting the only key of its lease. The other tenant's puts race

@@ -13,9 +13,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::lease::{Lease, Op};
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::lease::{Lease, LeaseNonces, Op};
 use holdfast_common::security::acl::{AccessAction, AccessTarget, Rights};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
@@ -83,10 +83,7 @@ impl Requester {
         if found.lease.owner != PrincipalId::Anonymous
             && !self.takes_part_in(&found, action, deadline).await?
         {
-            if self.has_ended(id, deadline).await? {
-                return Ok(());
-            }
-            return self.deny_foreign_lease();
+            return self.deny_unless_ended(id, deadline).await;
         }
         if self
             .find_denied_key(action, &found, deadline)
@@ -104,8 +101,7 @@ impl Requester {
                 return Ok(());
             }
         }
-        self.check_lease(action, id, BTreeSet::new(), deadline)
-            .await
+        self.authorize_lease(action, id, deadline).await
     }
 
     /// Like [`Self::authorize_key`], for a key whose name the principal must not learn.
@@ -146,16 +142,14 @@ impl Requester {
         Ok(key.is_some())
     }
 
-    /// Returns true if the lease has ended, after waiting until its keys are deleted.
+    /// Fails and writes to the audit log, unless the principal is an admin or the lease has ended.
     ///
-    /// A user who shared a lease no longer takes part in it once that deletion has committed. So
-    /// call this before denying a request, and treat an ended lease as one that does not exist.
-    async fn has_ended(&self, id: LeaseId, deadline: Instant) -> Result<bool, RequestError> {
-        Ok(found(self.leases(deadline).get(id).await)?.is_none())
-    }
-
-    /// Fails and writes to the audit log, unless the principal is an admin.
-    fn deny_foreign_lease(&self) -> Result<(), Problem> {
+    /// A user who shared a lease no longer takes part in it once its keys are deleted. That user's
+    /// request must then go on, and find that the lease does not exist.
+    async fn deny_unless_ended(&self, id: LeaseId, deadline: Instant) -> Result<(), Problem> {
+        if found(self.leases(deadline).get(id).await)?.is_none() {
+            return Ok(());
+        }
         let detail = "the lease belongs to another user: grant a lease of your own";
         self.authorize_admin()
             .map_err(|problem| Problem::new(problem.code, detail))
@@ -207,12 +201,11 @@ impl Requester {
     async fn revoke_restricted(&self, id: LeaseId, deadline: Instant) -> Result<Deleted, Problem> {
         let action = AccessAction::Write;
         let found = self.lease_spans(id, deadline).await?;
-        let found = found.ok_or(RequestError::from(AttemptFailure::LeaseNotFound(id)))?;
+        let not_found = || RequestError::from(AttemptFailure::LeaseNotFound(id));
+        let found = found.ok_or_else(not_found)?;
         if !self.takes_part_in(&found, action, deadline).await? {
-            if self.has_ended(id, deadline).await? {
-                return Err(RequestError::from(AttemptFailure::LeaseNotFound(id)).into());
-            }
-            self.deny_foreign_lease()?;
+            self.deny_unless_ended(id, deadline).await?;
+            return Err(not_found().into());
         }
 
         let leases = self.leases(deadline);
@@ -221,6 +214,9 @@ impl Requester {
         loop {
             let response = leases.call(id).send(Op::Fence).await?;
             let lease = only_lease(&response)?;
+            if lease.nonce != found.lease.nonce {
+                return Err(not_found().into());
+            }
             self.authorize_lease(action, id, deadline).await?;
             if let Some(deleted) = leases.revoke_if_paused(lease, response.fence).await? {
                 return Ok(deleted);
@@ -229,12 +225,12 @@ impl Requester {
     }
 
     /// Checks that the principal may attach each key, which it may write, to its lease. Skips
-    /// [`LeaseId::NONE`].
+    /// [`LeaseId::NONE`]. Returns the nonces of the leases that needed a check.
     pub(super) fn authorize_attachments<'k>(
         &self,
         puts: impl IntoIterator<Item = (LeaseId, &'k Key)>,
         deadline: Instant,
-    ) -> impl Future<Output = Result<(), Problem>> + Send {
+    ) -> impl Future<Output = Result<LeaseNonces, Problem>> + Send {
         let mut leases = BTreeMap::<_, BTreeSet<_>>::new();
         for (id, key) in puts {
             if id.is_some() && self.is_restricted(AccessAction::Write) {
@@ -243,9 +239,18 @@ impl Requester {
         }
         async move {
             if leases.is_empty() {
-                return Ok(());
+                return Ok(LeaseNonces::new());
             }
-            let check = |(id, keys)| self.check_lease(AccessAction::Write, id, keys, deadline);
+            // A router that assumes cluster version 0.4 would send the write without its nonces.
+            if !self.service.membership.knows_cluster_version() {
+                let detail = "the router has not registered with the placement driver yet: retry";
+                return Err(Problem::new(ProblemCode::Unavailable, detail));
+            }
+
+            let check = |(id, keys)| {
+                self.check_lease(AccessAction::Write, id, keys, deadline)
+                    .map_ok(move |nonce| (id, nonce))
+            };
             stream::iter(leases)
                 .map(check)
                 .buffered(CONCURRENCY)
@@ -348,16 +353,19 @@ impl Requester {
             .is_err()
     }
 
-    /// Checks the keys of a lease, and then registers spans for `new_keys`.
+    /// Checks the keys of a lease, and then registers spans for `new_keys`. Returns its nonce.
     async fn check_lease(
         &self,
         action: AccessAction,
         id: LeaseId,
         new_keys: BTreeSet<Key>,
         deadline: Instant,
-    ) -> Result<(), Problem> {
+    ) -> Result<u64, Problem> {
+        // A put with a missing lease cannot be rejected here: it may be in a branch that is not
+        // taken, or be the retry of one that was applied. The store decides that. A random nonce
+        // matches no lease that is granted in the meantime.
         let Some(existing) = self.lease_spans(id, deadline).await? else {
-            return Ok(());
+            return Ok(clock::random_id());
         };
 
         // The call in the loop normally fails. But the principal of a long-lived stream can gain
@@ -373,10 +381,8 @@ impl Requester {
             && existing.lease.owner != PrincipalId::Anonymous
             && !self.takes_part_in(&existing, action, deadline).await?
         {
-            if self.has_ended(id, deadline).await? {
-                return Ok(());
-            }
-            self.deny_foreign_lease()?;
+            self.deny_unless_ended(id, deadline).await?;
+            return Ok(existing.lease.nonce);
         }
 
         let mut spans = existing.spans;
@@ -402,10 +408,15 @@ impl Requester {
                     let detail = "the lease has keys under 64 separate permissions: use another";
                     return Err(Problem::new(ProblemCode::InvalidParameter, detail));
                 }
-                found(call.send(Op::Register(span)).await)?;
+
+                // Stop if the ID has been granted again, because that lease is not the client's.
+                let lease = found(call.lease(Op::Register(span)).await)?;
+                if lease.is_none_or(|it| it.nonce != existing.lease.nonce) {
+                    break;
+                }
             }
         }
-        Ok(())
+        Ok(existing.lease.nonce)
     }
 
     /// Returns `None` if the lease does not exist.

@@ -12,6 +12,7 @@ use holdfast_common::budget::{Budget, Reservation};
 use holdfast_common::env::clock::Instant;
 use holdfast_common::http::client_addr::ClientAddr;
 use holdfast_common::proto::kv::{Condition, Origin};
+use holdfast_common::proto::lease::LeaseNonces;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
 };
@@ -326,7 +327,7 @@ impl Client for Requester {
         &self,
         puts: impl IntoIterator<Item = (LeaseId, &'k Key)>,
         deadline: Instant,
-    ) -> impl Future<Output = Result<(), Problem>> + Send {
+    ) -> impl Future<Output = Result<LeaseNonces, Problem>> + Send {
         self.authorize_attachments(puts, deadline)
     }
 

@@ -223,7 +223,10 @@ impl CallRecord {
     pub(super) fn name(&self) -> &'static str {
         match self.method {
             method::KV_GET | method::KV_GET_LATEST => "get",
-            method::KV_WRITE | method::KV_WRITE_IDEMPOTENT | method::KV_DELETE_SPAN => "write",
+            method::KV_WRITE
+            | method::KV_WRITE_IDEMPOTENT
+            | method::KV_WRITE_WITH_NONCES
+            | method::KV_DELETE_SPAN => "write",
             method::KV_SCAN | method::KV_SCAN_LATEST => "scan",
             method::KV_COUNT => "count",
             method::KV_DU | method::KV_DU_WITH_SEPARATOR => "du",

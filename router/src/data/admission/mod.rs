@@ -23,6 +23,7 @@ use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{
     Action, ActionKind, Condition, Consistency, IdempotencyKey, Mutation, Txn, WriteOutcome,
 };
+use holdfast_common::proto::lease::LeaseNonces;
 use holdfast_common::security::acl::{AccessAction, AccessTarget};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
@@ -53,12 +54,12 @@ pub(crate) trait Client: Sync {
     fn has_rights(&self, action: AccessAction, target: AccessTarget<'_>) -> bool;
 
     /// Checks that the client may attach each key, which it may write, to its lease. Skips
-    /// [`LeaseId::NONE`].
+    /// [`LeaseId::NONE`]. Returns the nonces of the leases that needed a check.
     fn check_attachments<'k>(
         &self,
         puts: impl IntoIterator<Item = (LeaseId, &'k Key)>,
         deadline: Instant,
-    ) -> impl Future<Output = Result<(), Problem>> + Send;
+    ) -> impl Future<Output = Result<LeaseNonces, Problem>> + Send;
 
     /// Returns true if the client's bytes per second are limited.
     fn has_byte_limit(&self) -> bool;
@@ -79,6 +80,7 @@ pub(crate) struct Write {
 pub(crate) struct AdmittedWrite<'a> {
     sender: &'a TxnSender,
     write: Write,
+    nonces: LeaseNonces,
     delay: Duration,
 }
 
@@ -108,10 +110,12 @@ impl Write {
         client.check_rights(AccessAction::Write, key)?;
         comparisons::charge(client, [(&self.key, &self.condition)], deadline).await?;
 
+        let mut nonces = LeaseNonces::new();
         let mut delay = Duration::ZERO;
         match &self.mutation {
             Mutation::Put { value, lease, .. } => {
-                authorize_attachments(client, [(*lease, &self.key)], deadline).await?;
+                let puts = [(*lease, &self.key)];
+                nonces = authorize_attachments(client, puts, deadline).await?.0;
                 let change = [(&self.key, Some(value.len()))];
                 if storage::is_at_quota(client, change) {
                     let retry = self.idempotency_key.as_mut();
@@ -127,6 +131,7 @@ impl Write {
         Ok(AdmittedWrite {
             sender: client.txn_sender(),
             write: self,
+            nonces,
             delay,
         })
     }
@@ -141,10 +146,12 @@ impl AdmittedWrite<'_> {
         let Self {
             sender,
             write,
+            nonces,
             delay,
         } = self;
         let mut op = WriteOp::new(sender, write.key, write.condition, write.mutation)
-            .with_idempotency_key(write.idempotency_key.clone());
+            .with_idempotency_key(write.idempotency_key.clone())
+            .with_nonces(&nonces);
         let key = write.idempotency_key.as_ref();
         let result = sender.send(&mut op, deadline).await;
         let outcome = result.map_err(|error| storage::explain_rejection(error, key))?;
@@ -184,8 +191,7 @@ pub(crate) async fn delete_small_span<E: From<RequestError> + From<Problem>>(
 }
 
 /// Proof that the leases of a transaction's puts were checked, in all of its branches.
-#[derive(Clone, Copy)]
-pub(crate) struct AuthorizedLeases(());
+pub(crate) struct AuthorizedLeases(LeaseNonces);
 
 /// Checks that the client may attach each key, which it may write, to its lease.
 pub(crate) fn authorize_attachments<'a, 'k, W, P>(
@@ -206,6 +212,7 @@ pub(crate) struct AdmittedTxn<'a> {
     sender: &'a TxnSender,
     txn: &'a Txn,
     idempotency_key: Option<IdempotencyKey>,
+    nonces: &'a LeaseNonces,
     /// The error for `then` and for `otherwise`, if that branch would exceed a quota.
     exceeded: [Option<Problem>; 2],
     /// *Guards*: conditions that the router adds to the transaction. At a quota, `then` may add
@@ -248,7 +255,7 @@ pub(crate) fn is_at_quota<'a>(
 pub(crate) async fn admit_txn<'a>(
     client: &'a impl Client,
     txn: &'a Txn,
-    _: AuthorizedLeases,
+    leases: &'a AuthorizedLeases,
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
 ) -> Result<AdmittedTxn<'a>, Problem> {
@@ -259,6 +266,7 @@ pub(crate) async fn admit_txn<'a>(
         sender: client.txn_sender(),
         txn,
         idempotency_key,
+        nonces: &leases.0,
         exceeded: [None, None],
         guards: Vec::new(),
         delay: Duration::ZERO,
@@ -352,7 +360,8 @@ impl AdmittedTxn<'_> {
 
             let key = self.idempotency_key.clone();
             let (held, reads) = (reservation.clone(), reserve_reads.clone());
-            let result = txn::execute(self.sender, txn, key, deadline, held, reads).await;
+            let nonces = self.nonces.clone();
+            let result = txn::execute(self.sender, txn, key, nonces, deadline, held, reads).await;
             let key = self.idempotency_key.as_ref();
             let result = result.map_err(|error| storage::explain_rejection(error, key))?;
             if result.succeeded || guards.is_empty() {
@@ -391,7 +400,6 @@ pub(crate) async fn admit_locked(
     client: &impl Client,
     locked: &LockedSpans,
     writes: Vec<Action>,
-    _: AuthorizedLeases,
     deadline: Instant,
 ) -> Result<AdmittedActions, Problem> {
     writes
@@ -417,6 +425,7 @@ pub(crate) async fn admit_locked(
 pub(crate) async fn execute_locked<T, E, F>(
     sender: &TxnSender,
     locking: SpanTxn,
+    leases: &AuthorizedLeases,
     deadline: Instant,
     mut plan: impl FnMut(LockedSpans) -> F + Send + 'static,
 ) -> Result<(Revision, T), E>
@@ -428,7 +437,9 @@ where
     let plan = move |locked| {
         plan(locked).map_ok(|(admitted, output)| (admitted.writes, (admitted.delay, output)))
     };
-    let (revision, (delay, output)) = txn::execute_locked(sender, locking, deadline, plan).await?;
+    let nonces = leases.0.clone();
+    let (revision, (delay, output)) =
+        txn::execute_locked(sender, locking, nonces, deadline, plan).await?;
     wait(delay).await;
     Ok((revision, output))
 }

@@ -4,13 +4,15 @@
 use bytes::Bytes;
 use holdfast_common::proto::kv::{
     Condition, Consistency, GetRequest, GetResponse, IdempotencyKey, IdempotentWriteRequest,
-    Mutation, Operand, TargetRange, Txn, WriteOutcome, WriteRequest,
+    Mutation, Operand, TargetRange, Txn, WriteOutcome, WriteRequest, WriteWithNoncesRequest,
 };
+use holdfast_common::proto::lease::LeaseNonces;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 
 use super::latest::LatestRead;
 use crate::cluster::dispatch::origin;
@@ -145,6 +147,7 @@ pub(crate) struct WriteOp<'a> {
     mutation: Mutation,
     /// Idempotency key supplied by the client.
     idempotency_key: Option<IdempotencyKey>,
+    nonces: LeaseNonces,
 }
 
 impl<'a> WriteOp<'a> {
@@ -162,12 +165,22 @@ impl<'a> WriteOp<'a> {
             condition,
             mutation,
             idempotency_key: None,
+            nonces: LeaseNonces::new(),
         }
     }
 
     /// Attaches the client's idempotency key, if there is one.
     pub(crate) fn with_idempotency_key(mut self, idempotency_key: Option<IdempotencyKey>) -> Self {
         self.idempotency_key = idempotency_key;
+        self
+    }
+
+    /// Limits the write to the leases that the client was authorized for. Stores of release 0.4
+    /// cannot enforce that, so it has no effect until the upgrade is finalized.
+    pub(crate) fn with_nonces(mut self, nonces: &LeaseNonces) -> Self {
+        if !nonces.is_empty() && self.sender.routing.cluster_version() >= ClusterVersion::V0_5 {
+            self.nonces = nonces.clone();
+        }
         self
     }
 
@@ -213,7 +226,9 @@ impl Operation for WriteOp<'_> {
     }
 
     fn method(&self) -> u16 {
-        if self.idempotency_key.is_some() {
+        if !self.nonces.is_empty() {
+            method::KV_WRITE_WITH_NONCES
+        } else if self.idempotency_key.is_some() {
             method::KV_WRITE_IDEMPOTENT
         } else {
             method::KV_WRITE
@@ -227,6 +242,11 @@ impl Operation for WriteOp<'_> {
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         let request = self.write_request(route);
         match &self.idempotency_key {
+            _ if !self.nonces.is_empty() => proto::encode(&WriteWithNoncesRequest {
+                write: request,
+                idempotency_key: self.idempotency_key.clone(),
+                nonces: self.nonces.clone(),
+            }),
             None => proto::encode(&request),
             Some(idempotency_key) => proto::encode(&IdempotentWriteRequest {
                 write: request,

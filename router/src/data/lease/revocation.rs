@@ -18,7 +18,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{
     Action, ActionKind, Condition, KeysResponse, Mutation, Origin, Txn, WriteOutcome,
 };
-use holdfast_common::proto::lease::{CLAIM_WAIT, Lease, LeaseState, Op};
+use holdfast_common::proto::lease::{CLAIM_WAIT, Lease, LeaseNonces, LeaseState, Op};
 use holdfast_common::proto::txn::AttachedLeases;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
@@ -351,7 +351,11 @@ impl LeaseKeys {
                 Ok::<_, RequestError>((deletes, true))
             }
         };
-        Ok(txn::execute_locked(sender, txn, deadline, plan).await?.1)
+        Ok(
+            txn::execute_locked(sender, txn, LeaseNonces::new(), deadline, plan)
+                .await?
+                .1,
+        )
     }
 }
 

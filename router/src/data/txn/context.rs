@@ -6,6 +6,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{
     Action, ActionKind, CommittedTxn, Condition, IdempotencyKey, Record, Txn,
 };
+use holdfast_common::proto::lease::LeaseNonces;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::revision::Revision;
@@ -59,6 +60,8 @@ pub(super) struct TxnContext {
     pub txn: Txn,
     /// Idempotency key supplied by the client.
     pub idempotency_key: Option<IdempotencyKey>,
+    /// The leases that the client was authorized for.
+    pub nonces: LeaseNonces,
     /// All keys, sorted and deduplicated.
     pub keys: Vec<Key>,
     /// The smallest key.
@@ -81,6 +84,7 @@ impl TxnContext {
         Some(Self {
             txn,
             idempotency_key,
+            nonces: LeaseNonces::new(),
             keys,
             anchor,
             deadline,

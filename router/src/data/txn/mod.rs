@@ -38,6 +38,7 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{IdempotencyKey, Txn};
+use holdfast_common::proto::lease::LeaseNonces;
 
 use self::context::TxnContext;
 pub(crate) use self::context::{ActionResult, TxnResult};
@@ -60,6 +61,7 @@ pub(super) async fn execute(
     sender: &TxnSender,
     txn: Txn,
     idempotency_key: Option<IdempotencyKey>,
+    nonces: LeaseNonces,
     deadline: Instant,
     reservation: impl Send + 'static,
     reserve_reads: impl FnMut(usize) -> bool + Send + 'static,
@@ -67,7 +69,7 @@ pub(super) async fn execute(
     let Some(ctx) = TxnContext::new(txn, idempotency_key, deadline) else {
         return Err(AttemptFailure::InvalidRequest.into());
     };
-    let ctx = Arc::new(ctx);
+    let ctx = Arc::new(TxnContext { nonces, ..ctx });
 
     // Use the cheapest protocol that applies. The range cache may have missed a split, so a one-
     // phase commit can still be rejected and fall back to 2PC.

@@ -41,7 +41,9 @@ pub(super) async fn commit(
 ) -> Result<CommittedTxn, RequestError> {
     let mutation = Mutation::Txn(Box::new(ctx.txn.clone()));
     let write = WriteOp::new(sender, ctx.anchor.clone(), condition, mutation);
-    let mut write = write.with_idempotency_key(ctx.idempotency_key.clone());
+    let mut write = write
+        .with_idempotency_key(ctx.idempotency_key.clone())
+        .with_nonces(&ctx.nonces);
     match sender.send(&mut write, ctx.deadline).await? {
         WriteOutcome::Committed(committed) => Ok(*committed),
         _ => Err(INVALID_RESPONSE),

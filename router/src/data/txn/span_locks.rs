@@ -19,6 +19,7 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Action, CommittedTxn, Condition, Mutation, Txn, WriteOutcome};
+use holdfast_common::proto::lease::LeaseNonces;
 use holdfast_common::proto::txn::{
     AttachedLeases, LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep,
 };
@@ -96,6 +97,7 @@ impl SpanTxn {
 pub(in crate::data) async fn execute_locked<T, E, F>(
     sender: &TxnSender,
     mut txn: SpanTxn,
+    nonces: LeaseNonces,
     deadline: Instant,
     mut plan: impl FnMut(LockedSpans) -> F + Send + 'static,
 ) -> Result<(Revision, T), E>
@@ -116,6 +118,7 @@ where
         // The plan needs about one read per span, so allow 0.25 ms for each.
         grace: Duration::from_millis(txn.spans.len() as u64 / 4),
         txn,
+        nonces,
         plan,
     };
     driver::spawn(sender, anchor, deadline, CancellationToken::new(), protocol)?.await
@@ -125,6 +128,7 @@ where
 struct SpanLocks<P> {
     /// Its spans are [normalized](normalize).
     txn: SpanTxn,
+    nonces: LeaseNonces,
     /// See [`LockKeys::grace_ms`].
     grace: Duration,
     plan: P,
@@ -147,6 +151,7 @@ where
             id: driver.sender.manager.next_id(),
             driver,
             txn: &self.txn,
+            nonces: &self.nonces,
             grace: self.grace,
             held: Vec::new(),
         };
@@ -182,6 +187,7 @@ struct SpanAttempt<'a> {
     driver: &'a mut Driver,
     id: TxnId,
     txn: &'a SpanTxn,
+    nonces: &'a LeaseNonces,
     grace: Duration,
     /// Spans that the attempt has or may have locked.
     held: Vec<Span>,
@@ -266,7 +272,8 @@ impl SpanAttempt<'_> {
         }));
         let sender = &self.driver.sender;
         let anchor = self.driver.anchor.clone();
-        let mut write = WriteOp::new(sender, anchor, condition, mutation);
+        let write = WriteOp::new(sender, anchor, condition, mutation);
+        let mut write = write.with_nonces(self.nonces);
         match sender.send(&mut write, self.deadline()).await? {
             WriteOutcome::Committed(committed) => Ok(*committed),
             _ => Err(INVALID_RESPONSE),

@@ -30,7 +30,7 @@ impl Replica {
         };
         let is_local = pending
             .lease_uses()
-            .all(|it| it.id == id && range.span.contains(it.key.as_ref()));
+            .all(|(it, _)| it.id == id && range.span.contains(it.key.as_ref()));
         if !is_local || std::mem::replace(&mut pending.has_registered, true) {
             return pending.reject(error);
         }

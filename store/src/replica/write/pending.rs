@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{DeleteSpanResponse, Error, WriteOutcome};
-use holdfast_common::proto::lease::{LeaseRefusal, LeaseUse, LeaseVerdict};
+use holdfast_common::proto::lease::{
+    LeaseCheck, LeaseNonces, LeaseRefusal, LeaseUse, LeaseVerdict,
+};
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Reply;
@@ -49,6 +51,8 @@ pub(crate) struct PendingWrite {
     /// A lease accepts keys only in the spans that are registered with it. If this range is not,
     /// the leader registers it and queues the write again, but only once. True after that attempt.
     pub has_registered: bool,
+    /// The nonces that the write's leases must have. The log needs only the sequencer's verdicts.
+    pub nonces: LeaseNonces,
 }
 
 /// The recipient of a write's outcome.
@@ -75,6 +79,7 @@ impl PendingWrite {
             claim: None,
             listing: None,
             has_registered: false,
+            nonces: LeaseNonces::new(),
         };
         (pending, receiver)
     }
@@ -84,12 +89,12 @@ impl PendingWrite {
         self.write.encoded_len()
     }
 
-    /// Returns the puts with leases that the sequencer must check.
-    pub(super) fn lease_uses(&self) -> impl Iterator<Item = LeaseUse> {
+    /// Returns the puts with leases that the sequencer must check, each with its lease's nonce.
+    pub(super) fn lease_uses(&self) -> impl Iterator<Item = LeaseCheck> {
         let leased = self.write.mutation.leased_keys(&self.write.key);
-        leased.map(move |(id, key)| LeaseUse {
-            id,
-            key: key.clone(),
+        leased.map(move |(id, key)| {
+            let key = key.clone();
+            (LeaseUse { id, key }, self.nonces.get(&id).copied())
         })
     }
 

@@ -79,7 +79,11 @@ impl Sequencer {
     }
 
     /// Checks the leases of puts for which `leader` has just allocated revisions.
-    pub(super) fn check_leases(&self, leader: &Leader<'_>, uses: &[LeaseUse]) -> Vec<LeaseVerdict> {
+    pub(super) fn check_leases(
+        &self,
+        leader: &Leader<'_>,
+        uses: &[(&LeaseUse, Option<u64>)],
+    ) -> Vec<LeaseVerdict> {
         // The table of an earlier term does not show the leases that other leaders have ended.
         let service = self.leases.lock().clone().filter(|service| {
             let Leadership { replica, term } = &service.leadership;
@@ -89,7 +93,8 @@ impl Sequencer {
             return vec![Err(LeaseRefusal::NotLoaded); uses.len()];
         };
         let mut table = service.table.lock();
-        uses.iter().map(|it| table.check(it)).collect()
+        let check = |&(put, nonce)| table.check(put, nonce);
+        uses.iter().map(check).collect()
     }
 
     /// Runs the lease service whenever this store leads the system range. Never returns.

@@ -214,8 +214,16 @@ impl LeaseTable {
     }
 
     /// Checks that a lease accepts a key. A lease is open until its end is committed, even after
-    /// its deadline: no client can have seen that end.
-    pub(super) fn check(&mut self, LeaseUse { id, key }: &LeaseUse) -> LeaseVerdict {
+    /// its deadline: no client can have seen that end. If `nonce` is set, a lease with another one
+    /// counts as not found.
+    pub(super) fn check(&mut self, put: &LeaseUse, nonce: Option<u64>) -> LeaseVerdict {
+        let LeaseUse { id, key } = put;
+        if let (Some(nonce), Some(entry)) = (nonce, self.get(*id))
+            && entry.row.nonce != nonce
+        {
+            return Err(LeaseRefusal::NotFound);
+        }
+
         let now_ms = self.now_ms();
         let entry = self.entries.get_mut(id).ok_or(LeaseRefusal::NotFound)?;
 

@@ -351,7 +351,7 @@ fn only_an_open_lease_accepts_keys_in_registered_spans() {
     let check = |model: &mut Model, key| {
         let id = LeaseId(1);
         let key = Key::new(key).unwrap();
-        model.table.check(&LeaseUse { id, key }).err()
+        model.table.check(&LeaseUse { id, key }, None).err()
     };
     let model = &mut Model::with_lease(60);
     model.send(1, register("a")).unwrap();
@@ -366,12 +366,25 @@ fn only_an_open_lease_accepts_keys_in_registered_spans() {
 }
 
 #[test]
+fn put_for_another_grant_finds_no_lease() {
+    let model = &mut Model::with_lease(60);
+    model.send(1, register("a")).unwrap();
+    let put = LeaseUse {
+        id: LeaseId(1),
+        key: Key::new("a").unwrap(),
+    };
+    assert_eq!(model.table.check(&put, Some(NONCE)), Ok(()));
+    let verdict = model.table.check(&put, Some(NONCE + 1));
+    assert_eq!(verdict, Err(LeaseRefusal::NotFound));
+}
+
+#[test]
 fn paused_revocation_covers_no_later_key() {
     let model = &mut Model::with_lease(60);
     let id = LeaseId(1);
     let attach = |model: &mut Model| {
         let key = Key::new("a").unwrap();
-        model.table.check(&LeaseUse { id, key }).is_ok()
+        model.table.check(&LeaseUse { id, key }, None).is_ok()
     };
     let revoke = |pause| Op::Revoke(NONCE, Some(pause));
     model.send(1, register("a")).unwrap();

@@ -18,7 +18,9 @@ use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
     CountRequest, DuRequest, Error, GetRequest, IdempotencyQuery, IdempotentWriteRequest,
     KeysRequest, Origin, RangeProbe, ScanRequest, TargetRange, WriteRequest,
+    WriteWithNoncesRequest,
 };
+use holdfast_common::proto::lease::LeaseNonces;
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
@@ -170,15 +172,36 @@ impl StoreService {
 
     fn write(&self, request: &Request, reply: Reply) {
         if let Some((write, reply)) = decode::<WriteRequest>(request, reply) {
-            self.batch_write(request, (write.target, write.origin), write.into(), reply);
+            let route = (write.target, write.origin);
+            self.batch_write(request, route, write.into(), LeaseNonces::new(), reply);
         }
     }
 
     fn idempotent_write(&self, request: &Request, reply: Reply) {
         if let Some((idempotent, reply)) = decode::<IdempotentWriteRequest>(request, reply) {
             let route = (idempotent.write.target, idempotent.write.origin);
-            self.batch_write(request, route, idempotent.into(), reply);
+            self.batch_write(request, route, idempotent.into(), LeaseNonces::new(), reply);
         }
+    }
+
+    fn write_with_nonces(&self, request: &Request, reply: Reply) {
+        let Some((decoded, reply)) = decode(request, reply) else {
+            return;
+        };
+        let WriteWithNoncesRequest {
+            write,
+            idempotency_key,
+            nonces,
+        } = decoded;
+        let route = (write.target, write.origin);
+        let write = match idempotency_key {
+            Some(idempotency_key) => Write::from(IdempotentWriteRequest {
+                write,
+                idempotency_key,
+            }),
+            None => Write::from(write),
+        };
+        self.batch_write(request, route, write, nonces, reply);
     }
 
     /// Queues a write on its replica, and remembers the replica so that `flush` proposes it.
@@ -187,9 +210,11 @@ impl StoreService {
         request: &Request,
         route: (TargetRange, Origin),
         write: Write,
+        nonces: LeaseNonces,
         reply: Reply,
     ) {
-        let Some(replica) = writes::enqueue(&self.host, request, route, write, None, reply) else {
+        let queued = writes::enqueue(&self.host, request, route, write, nonces, None, reply);
+        let Some(replica) = queued else {
             return;
         };
         let mut batch = self.batches.entry(request.conn).or_default();
@@ -426,6 +451,7 @@ impl Service for StoreService {
             method::KV_GET | method::KV_GET_LATEST => self.get(&request, reply),
             method::KV_WRITE => self.write(&request, reply),
             method::KV_WRITE_IDEMPOTENT => self.idempotent_write(&request, reply),
+            method::KV_WRITE_WITH_NONCES => self.write_with_nonces(&request, reply),
             method::SEQUENCER | method::SEQUENCER_ADVANCE => self.sequence(&request, reply),
             raft if is_raft(raft) => self.raft.handle(request, reply),
             _ => self.call_rare(&request, reply),

@@ -12,6 +12,7 @@ use holdfast_common::proto;
 use holdfast_common::proto::kv::{
     DeleteSpanRequest, DeleteSpanResponse, Error, Mutation, Origin, TargetRange, WriteOutcome,
 };
+use holdfast_common::proto::lease::LeaseNonces;
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::rpc::{Reply, Request};
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
@@ -42,6 +43,7 @@ pub(super) fn enqueue(
     request: &Request,
     (target, origin): (TargetRange, Origin),
     mut write: Write,
+    nonces: LeaseNonces,
     listing: Option<Listing>,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
@@ -72,6 +74,7 @@ pub(super) fn enqueue(
         claim: None,
         listing,
         has_registered: false,
+        nonces,
     };
     if has_space && !permit.is_delayed() {
         replica.enqueue(pending(write, permit));
@@ -149,7 +152,8 @@ pub(super) async fn delete_span(
         Ok(Some((txn, listing))) => {
             write.key = txn.keys().next().cloned().unwrap_or(write.key);
             write.mutation = Mutation::Txn(Box::new(txn));
-            if let Some(replica) = enqueue(&host, &request, route, write, Some(listing), reply) {
+            let (nonces, listing) = (LeaseNonces::new(), Some(listing));
+            if let Some(replica) = enqueue(&host, &request, route, write, nonces, listing, reply) {
                 replica.propose();
             }
         }

@@ -95,7 +95,7 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
 
     // An attempt whose reads do not fit in memory applies nothing, and releases its locks.
     let (revision, mut evaluation) = loop {
-        match commit(call, &txn, authorized, deadline).await {
+        match commit(call, &txn, &authorized, deadline).await {
             Ok(committed) => break committed,
             Err(error) => call.wait_for_memory(error, deadline).await?,
         }
@@ -137,7 +137,7 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
 async fn commit(
     call: &Call,
     txn: &Arc<Transaction>,
-    authorized: AuthorizedLeases,
+    authorized: &AuthorizedLeases,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     if !has_writes(txn.all_ops()) {
@@ -213,7 +213,7 @@ async fn select_on_snapshot(
 async fn lock_if_needed(
     call: &Call,
     txn: Arc<Transaction>,
-    authorized: AuthorizedLeases,
+    authorized: &AuthorizedLeases,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let _latches;
@@ -326,7 +326,7 @@ fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Acti
 async fn commit_native(
     call: &Call,
     native: Txn,
-    authorized: AuthorizedLeases,
+    authorized: &AuthorizedLeases,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let read_memory = call.response_memory.clone();
@@ -379,7 +379,7 @@ impl From<RequestError> for Failure {
 async fn commit_locked(
     call: &Call,
     txn: Arc<Transaction>,
-    authorized: AuthorizedLeases,
+    authorized: &AuthorizedLeases,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let sender = call.sender();
@@ -463,8 +463,7 @@ async fn commit_locked(
                 .map_err(refused)?;
             let writes = mem::take(&mut evaluation.writes);
             let bytes = proto::encoded_len(&writes);
-            let admitted =
-                admission::admit_locked(call.requester(), &locked, writes, authorized, deadline);
+            let admitted = admission::admit_locked(call.requester(), &locked, writes, deadline);
             let admitted = admitted.await.map_err(refused)?;
 
             // Write the range deletes to the audit log. `delete_in_one_entry` has already done so
@@ -480,7 +479,7 @@ async fn commit_locked(
         }
     };
 
-    match admission::execute_locked(sender, locking, deadline, attempt).await {
+    match admission::execute_locked(sender, locking, authorized, deadline, attempt).await {
         Ok(committed) => Ok(committed),
         // etcd reports a missing lease before other errors. The router checks this only after the
         // transaction has ended, because deleting the keys of an ended lease needs locks.

@@ -82,7 +82,8 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     // Check that the client may attach its keys to the leases that the puts name.
     let puts = txn.actions().map(|it| (it.kind.lease(), &it.key));
     let leases = admission::authorize_attachments(requester, puts, deadline).await?;
-    let admitted = admission::admit_txn(requester, &txn, leases, idempotency_key, deadline).await?;
+    let admitted =
+        admission::admit_txn(requester, &txn, &leases, idempotency_key, deadline).await?;
     let txn_result = run(ctx, &admitted, deadline, reservation).await?;
 
     let conditions = txn.conditions.len();
