@@ -141,7 +141,7 @@ impl Membership {
         !self.authorizer.is_ready() || !self.routing.is_ready()
     }
 
-    /// Returns true once a heartbeat has told the router the cluster version. Until then, it
+    /// Returns true once a heartbeat has returned the cluster version. Until then, the router
     /// assumes the oldest one that it supports.
     pub(crate) fn knows_cluster_version(&self) -> bool {
         self.placement.versions().state().is_some()
