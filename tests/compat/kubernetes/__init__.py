@@ -35,9 +35,15 @@ def start_controller(sandbox, api, name):
 
 def check_deployment(api, replicas):
     """The controller manager creates or deletes Pods, and the scheduler binds them."""
+    path = f"{DEFAULT_NAMESPACE}/pods"
 
     def nodes():
-        pods = api.get(f"{DEFAULT_NAMESPACE}/pods")["items"]
+        pods = api.get(path)["items"]
+        # A deletion first marks a Pod and then removes it. If a killed server interrupts that, the
+        # controller ignores the marked Pod, and expects the kubelet to remove it. None runs here.
+        for metadata in (pod["metadata"] for pod in pods):
+            if "deletionTimestamp" in metadata:
+                api.request("DELETE", f"{path}/{metadata['name']}", {"gracePeriodSeconds": 0})
         return [pod["spec"].get("nodeName") for pod in pods]
 
     wait_for("scaling", lambda: api.kubectl("scale", "deployment/web", f"--replicas={replicas}"))
