@@ -16,6 +16,7 @@ import time
 
 import grpc
 from aetcd import rpc
+from backup import wait_until_backed_up
 from harness import Loops, Sandbox, assert_equal, command, log, wait_for
 from launcher import Holdfast
 
@@ -268,6 +269,9 @@ def run_round(sandbox, setup):
     kept = [batch for batch in batches if records.prefix(batch) not in prefixes]
     check_batches(client, records, kept)
     if setup.backup:
+        # The backup scans all keys again if its history was dropped, and exits with 1 if it is
+        # interrupted during that scan.
+        wait_until_backed_up(cluster, backup, url)
         assert_equal(backup.interrupt(), 0)
         cluster.cli("backup", "verify", url)
     cluster.check_processes()
