@@ -52,6 +52,7 @@ use tokio_util::task::TaskTracker;
 
 use self::load::LoadMeter;
 use self::log_retention::LogRetention;
+use self::paused_peers::LaggingFollowers;
 use self::read::latest::ResolvedRevision;
 use self::read::lease;
 use self::read::lease::{LeaderStatus, LeaseState, VoterStatus};
@@ -135,6 +136,8 @@ pub(crate) struct Replica {
     pub timers: Mutex<TimerState>,
     pub heartbeat_gate: HeartbeatGate,
     paused_followers: PausedFollowers,
+    /// Shows which followers can form a quorum without the paused ones.
+    lagging_followers: Mutex<LaggingFollowers>,
     /// True if the range has no quorum without stores whose disks are almost full.
     quorum_disk_full: AtomicBool,
     /// True if the quorum needs a follower whose store is in a write stall.
@@ -185,6 +188,7 @@ impl Replica {
             timers: Mutex::default(),
             heartbeat_gate: group.heartbeat_gate,
             paused_followers: group.paused_followers,
+            lagging_followers: Mutex::default(),
             quorum_disk_full: AtomicBool::new(false),
             quorum_stalled: AtomicBool::new(false),
             purge_watermark: group.purge_watermark,

@@ -4,16 +4,18 @@
 //! If there is a quorum without them, replication to them is paused. They get neither entries nor
 //! snapshots, and they catch up normally once they have recovered. If the quorum needs them,
 //! replication continues and the leader instead rejects writes: for a full disk those that consume
-//! space, and for a write stall those of all clients. A follower that lags far behind does not
-//! count toward the quorum, because nothing would commit until it caught up.
+//! space, and for a write stall those of all clients. A follower does not count toward the
+//! quorum if it lags far behind or has stopped acknowledging entries, because nothing would commit
+//! until it caught up.
 //!
 //! A pause takes a second or two to start. The follower's own
 //! [disk budget](crate::storage::disk_budget) protects it meanwhile, and while the quorum needs it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::proto::store_status::Fitness;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
@@ -23,9 +25,54 @@ use crate::hibernation::state::liveness::LivenessStatus;
 /// Maximum lag, in entries, of a follower that counts toward a quorum without the paused followers.
 const MAX_LAG: u64 = 4_096;
 
+/// Number of checks, one per second, after which a follower that is behind and acknowledges no
+/// entry stops counting toward that quorum. A brief disk stall must not make the range reject puts,
+/// and a full follower may refuse entries for many seconds while it reclaims space.
+const MAX_CHECKS_WITHOUT_PROGRESS: u32 = 20;
+
 /// Time for which a leader on a low disk expects a successor, in lease durations (12 s by default).
 /// That covers a follower's vote embargo and several attempts at a transfer.
 const SUCCESSOR_WAIT_LEASES: u32 = 10;
+
+/// The followers that lack entries. For each: the index of the last entry that it has acknowledged,
+/// and the number of checks that have found it at that index.
+#[derive(Debug, Default)]
+pub(super) struct LaggingFollowers(BTreeMap<ReplicaId, (u64, u32)>);
+
+impl LaggingFollowers {
+    /// Records the progress of `peers` at one check, and returns those that keep up. They lag by at
+    /// most [`MAX_LAG`], and have made progress within [`MAX_CHECKS_WITHOUT_PROGRESS`].
+    ///
+    /// A small lag alone proves nothing. A replica on a live store may have stopped, or may wait
+    /// for a snapshot. Its lag then hardly grows, because the range commits nothing without it.
+    fn observe(
+        &mut self,
+        peers: &[PeerProgress],
+        is_paused: impl Fn(ReplicaId) -> bool,
+    ) -> BTreeSet<ReplicaId> {
+        let previous = std::mem::take(&mut self.0);
+        let mut keeping_up = BTreeSet::new();
+        for peer in peers {
+            // A paused follower cannot make progress, so its count stays as it is. If it were
+            // reset, the leader would keep returning to a follower that has stopped.
+            let checks = match previous.get(&peer.replica) {
+                Some((index, checks)) if *index == peer.match_index => {
+                    checks.saturating_add(u32::from(!is_paused(peer.replica)))
+                }
+                _ => 0,
+            };
+            if peer.lag_entries != Some(0) {
+                self.0.insert(peer.replica, (peer.match_index, checks));
+            }
+
+            let is_near = peer.lag_entries.is_some_and(|lag| lag <= MAX_LAG);
+            if is_near && checks < MAX_CHECKS_WITHOUT_PROGRESS {
+                keeping_up.insert(peer.replica);
+            }
+        }
+        keeping_up
+    }
+}
 
 impl Replica {
     /// Returns true if writes that consume space must be rejected: the local disk is nearly full,
@@ -71,17 +118,20 @@ impl Replica {
         self.paused_followers.contains(follower)
     }
 
-    /// Pauses or resumes replication to followers on `stores`. Call periodically while the set is
-    /// not empty, and once more when it becomes empty.
+    /// Pauses or resumes replication to followers on `stores`. Call once a second while the set
+    /// is not empty, and once more when it becomes empty.
     pub(crate) fn check_paused_peers(&self, stores: &BTreeSet<StoreId>, now: Instant) {
         // A newly elected leader does not know its followers' progress yet.
         let knows_progress = now.saturating_duration_since(self.leader_since())
             > 2 * self.ctx.hibernation.heartbeat_interval;
         // The system range writes little, and needs all its followers for a quick failover.
         let applies = self.is_leader() && knows_progress && !self.is_system();
+        let peers = self.peers();
+        let is_paused = |follower| self.is_replication_paused(follower);
+        let keeping_up = self.lagging_followers.lock().observe(&peers, is_paused);
         let pause = |stores: &BTreeSet<StoreId>| {
             if applies {
-                self.followers_to_pause(stores, now)
+                self.followers_to_pause(stores, &keeping_up, now)
             } else {
                 Some(Vec::new())
             }
@@ -123,21 +173,17 @@ impl Replica {
         }
     }
 
-    /// Returns the followers on `stores`, or `None` if the quorum needs any of them.
+    /// Returns the followers on `stores`, or `None` if the quorum needs any of them. Of the other
+    /// followers, only those in `keeping_up` count toward the quorum.
     fn followers_to_pause(
         &self,
         stores: &BTreeSet<StoreId>,
+        keeping_up: &BTreeSet<ReplicaId>,
         now: Instant,
     ) -> Option<Vec<ReplicaId>> {
         let stored = self.stored_membership();
         let liveness = &self.ctx.hibernation.liveness;
         let membership = stored.membership();
-        let peers = self.peers();
-        let keeps_up = |id: ReplicaId| {
-            let peer = peers.iter().find(|peer| peer.replica == id);
-            peer.and_then(|peer| peer.lag_entries)
-                .is_some_and(|lag| lag <= MAX_LAG)
-        };
         let mut followers = Vec::new();
         let mut unavailable = Vec::new();
         for (id, node) in membership.nodes().filter(|(id, _)| **id != self.id) {
@@ -147,7 +193,7 @@ impl Replica {
             );
             if stores.contains(&node.store) {
                 followers.push(*id);
-            } else if is_suspected || !keeps_up(*id) {
+            } else if is_suspected || !keeping_up.contains(id) {
                 unavailable.push(*id);
             }
         }
@@ -156,7 +202,7 @@ impl Replica {
 }
 
 /// Returns `followers`, unless the quorum needs any of them. `configs` holds the voters of each
-/// active configuration. `unavailable` lists other followers that are suspected or far behind.
+/// active configuration. `unavailable` lists other followers that are suspected or do not keep up.
 fn unless_needed(
     configs: &[BTreeSet<ReplicaId>],
     followers: Vec<ReplicaId>,
@@ -183,6 +229,33 @@ mod tests {
             .map(|voters| ids(voters).into_iter().collect())
             .collect();
         unless_needed(&configs, ids(full), &ids(unavailable))
+    }
+
+    #[test]
+    fn follower_keeps_up_while_it_is_near_and_makes_progress() {
+        let mut lagging = LaggingFollowers::default();
+        // Reports the same progress at several checks, and returns the result of the last.
+        let mut keeps_up = |checks, match_index, lag_entries, is_paused| {
+            let peers = [PeerProgress {
+                replica: ReplicaId(2),
+                lag_entries,
+                match_index,
+                live: true,
+            }];
+            (0..checks).fold(false, |_, _| {
+                !lagging.observe(&peers, |_| is_paused).is_empty()
+            })
+        };
+        let limit = MAX_CHECKS_WITHOUT_PROGRESS;
+
+        assert!(!keeps_up(1, 0, None, false), "it has never responded");
+        assert!(keeps_up(2 * limit, 10, Some(0), false), "it lacks nothing");
+        assert!(keeps_up(limit, 10, Some(1), false));
+        assert!(keeps_up(limit, 10, Some(1), true), "a pause does not count");
+        assert!(!keeps_up(1, 10, Some(1), false), "it has made no progress");
+        assert!(!keeps_up(1, 10, Some(1), true), "a pause resets nothing");
+        assert!(keeps_up(limit, 11, Some(MAX_LAG), false));
+        assert!(!keeps_up(1, 12, Some(MAX_LAG + 1), false));
     }
 
     #[test]

@@ -157,6 +157,31 @@ async fn full_follower_is_needed_while_others_lag() {
     cluster.stop_all().await;
 }
 
+/// The other follower's store is live, but its replica acknowledges no more entries. Nothing
+/// commits while store 2 is paused, so the leader must resume replication to it.
+#[tokio::test]
+async fn paused_follower_is_resumed_when_another_stops_acknowledging() {
+    let cluster = Cluster::with_first_range(3).await;
+    cluster.write("a", "1").await;
+    cluster.fill_disk(2);
+    let leader = eventually("replication to store 2 to pause", || async {
+        let leader = cluster.leader(FIRST)?;
+        let local = cluster.store(leader).host.replica(FIRST)?;
+        local
+            .is_replication_paused(replica(FIRST, 2))
+            .then_some(leader)
+    })
+    .await;
+
+    let follower = if leader == 1 { 3 } else { 1 };
+    let (range, replica) = (FIRST, replica(FIRST, follower));
+    cluster
+        .step(follower, Step::DestroyReplica { range, replica })
+        .await;
+    cluster.await_deletes_only().await;
+    cluster.stop_all().await;
+}
+
 /// This must work without a restart and without writes that would trigger a compaction. The deleted
 /// values remain as MVCC history at first, so the store must also compact that early. It must do so
 /// despite a *hold*, with which a backup keeps the history from being compacted.
@@ -305,7 +330,16 @@ async fn full_leader_gives_up_on_a_follower_that_does_not_catch_up() {
         (is_low && result == Err(Error::DiskFull)).then_some(())
     })
     .await;
-    cluster.delete_key("a").await;
+
+    // The leader may have paused store 2 before its own disk was low. A delete then commits only
+    // once the leader has stopped counting on store 3.
+    eventually("a delete to commit", || async {
+        let (address, target) = cluster.target(&key("a"))?;
+        let mut delete = cluster.put(target, "a", "");
+        delete.mutation = Mutation::Delete;
+        cluster.try_write(&address, &delete).await.ok()
+    })
+    .await;
     cluster.stop_all().await;
 }
 
