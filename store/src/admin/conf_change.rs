@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use holdfast_common::env::clock;
 use holdfast_common::proto::placement::{StepError, VoterChange};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
@@ -14,14 +15,19 @@ use holdfast_common::types::ids::ReplicaId;
 use holdfast_common::types::range::Replica as Member;
 use holdfast_raft::types::{Membership, Node, StoredMembership};
 use openraft::ChangeMembers;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::Precondition;
 
 use super::{busy, rejected, step_error};
-use crate::replica::Replica;
+use crate::replica::{Replica, has_acked};
 
 /// Maximum lag, in entries, of a learner that is promoted. A quorum that needs it has to wait until
 /// it catches up.
 const MAX_LEARNER_LAG: u64 = 1_024;
+
+/// Number of heartbeat intervals that the voters of a new configuration have to show that they form
+/// a quorum.
+const QUORUM_WAIT_HEARTBEATS: u32 = 10;
 
 /// Next action in a voter change.
 #[derive(Debug, PartialEq, Eq)]
@@ -78,7 +84,8 @@ impl Replica {
                 ConfChangeAction::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
                 ConfChangeAction::Propose(change) => {
                     self.check_learners(&requested.promote)?;
-                    self.check_remaining_quorum(latest.membership(), requested)?;
+                    self.check_new_quorum(latest.membership(), requested)
+                        .await?;
                     change
                 }
             };
@@ -118,28 +125,42 @@ impl Replica {
         }
     }
 
-    /// If the change removes voters, checks that a majority of the remaining voters is live. Once
-    /// the change is in the leader's log, nothing commits without them and it cannot be undone.
-    fn check_remaining_quorum(
+    /// If the voters change, waits until a majority of the new ones has responded and has the whole
+    /// log. Once the change is in the leader's log, nothing commits without them and it cannot be
+    /// undone.
+    ///
+    /// A live store and a small lag are not enough. The replica on that store may have stopped, or
+    /// may wait for a snapshot for which it has no room.
+    async fn check_new_quorum(
         &self,
         membership: &Membership,
         requested: &VoterChange,
     ) -> Result<(), StepError> {
-        let Some(remaining) = remaining_voters(membership, requested) else {
+        let Some(voters) = new_voters(membership, requested) else {
             return Ok(());
         };
-        let peers = self.peers();
-        let is_live = |id: &&ReplicaId| {
-            **id == self.id || peers.iter().any(|peer| peer.replica == **id && peer.live)
-        };
-        let live = remaining.iter().filter(is_live).count();
-        if 2 * live > remaining.len() {
-            return Ok(());
+
+        let since = clock::now();
+        let deadline = since + QUORUM_WAIT_HEARTBEATS * self.ctx.hibernation.heartbeat_interval;
+        let mut metrics = self.metrics.clone();
+        let last = metrics.borrow_watched().last_log_index;
+        self.send_heartbeat();
+
+        loop {
+            let is_ready = |id: &&ReplicaId| {
+                **id == self.id || has_acked(&metrics.borrow_watched(), **id, last, since)
+            };
+            let (ready, count) = (voters.iter().filter(is_ready).count(), voters.len());
+            if 2 * ready > count {
+                return Ok(());
+            }
+            let changed = clock::timeout_at(deadline, metrics.changed()).await;
+            if !matches!(changed, Ok(Ok(()))) {
+                return Err(busy(format!(
+                    "only {ready} of the {count} voters after the change are live and caught up"
+                )));
+            }
         }
-        let count = remaining.len();
-        Err(busy(format!(
-            "only {live} of the {count} remaining voters are live"
-        )))
     }
 
     /// Transfers leadership to a remaining voter. The new leader then executes the step.
@@ -218,18 +239,13 @@ fn next_action(
     Ok(ConfChangeAction::Propose(ChangeMembers::Batch(changes)))
 }
 
-/// Returns the voters after the change, or `None` if it removes no voter.
-fn remaining_voters(
-    membership: &Membership,
-    requested: &VoterChange,
-) -> Option<BTreeSet<ReplicaId>> {
-    let mut voters: BTreeSet<ReplicaId> = membership.voter_ids().collect();
-    if !requested.remove.iter().any(|id| voters.contains(id)) {
-        return None;
-    }
+/// Returns the voters after the change, or `None` if it affects only learners.
+fn new_voters(membership: &Membership, requested: &VoterChange) -> Option<BTreeSet<ReplicaId>> {
+    let current: BTreeSet<ReplicaId> = membership.voter_ids().collect();
+    let mut voters = current.clone();
     voters.extend(&requested.promote);
     voters.retain(|id| !requested.remove.contains(id));
-    Some(voters)
+    (voters != current).then_some(voters)
 }
 
 #[cfg(test)]
@@ -294,15 +310,15 @@ mod tests {
     }
 
     #[test]
-    fn remaining_voters_matter_only_when_voter_is_removed() {
+    fn new_voters_matter_only_when_they_differ() {
         let three_and_a_learner = membership(&[&[1, 2, 3]], &[1, 2, 3, 4]);
-        let remaining = |promote: &[u64], remove: &[u64]| {
-            remaining_voters(&three_and_a_learner, &change(&[1, 2, 3], promote, remove))
+        let voters = |promote: &[u64], remove: &[u64]| {
+            new_voters(&three_and_a_learner, &change(&[1, 2, 3], promote, remove))
         };
-        assert_eq!(remaining(&[4], &[3]), Some(ids(&[1, 2, 4])));
-        assert_eq!(remaining(&[], &[3]), Some(ids(&[1, 2])));
-        assert_eq!(remaining(&[4], &[]), None);
-        assert_eq!(remaining(&[], &[4]), None, "replica 4 is a learner");
+        assert_eq!(voters(&[4], &[3]), Some(ids(&[1, 2, 4])));
+        assert_eq!(voters(&[], &[3]), Some(ids(&[1, 2])));
+        assert_eq!(voters(&[4], &[]), Some(ids(&[1, 2, 3, 4])));
+        assert_eq!(voters(&[], &[4]), None, "replica 4 is a learner");
     }
 
     #[test]

@@ -517,6 +517,22 @@ impl Replica {
     }
 }
 
+/// Returns true if `follower` has the log up to `index`, and has acknowledged a message that its
+/// leader sent after `since`.
+pub(crate) fn has_acked(
+    metrics: &RaftMetrics<TypeConfig>,
+    follower: ReplicaId,
+    index: Option<u64>,
+    since: Instant,
+) -> bool {
+    let replication = metrics.replication.as_ref();
+    let matched = replication.and_then(|matched| *matched.get(&follower)?);
+    let heartbeats = metrics.heartbeat.as_ref();
+    let acked = heartbeats.and_then(|acked| *acked.get(&follower)?);
+    matched.map(|id| id.index) >= index
+        && acked.is_some_and(|acked| acked.elapsed() < since.elapsed())
+}
+
 pub(crate) fn voter_status(membership: &Membership, own_id: ReplicaId) -> VoterStatus {
     match membership.get_joint_config().as_slice() {
         [voters] if voters.contains(&own_id) && voters.len() == 1 => VoterStatus::Sole,

@@ -223,6 +223,36 @@ async fn voter_removal_requires_live_quorum_of_remaining() {
     cluster.stop_all().await;
 }
 
+/// Store 3 is live, and its replica has responded recently and lacks no entry. But that replica has
+/// stopped, so the range would have no quorum without store 2.
+#[tokio::test]
+async fn voter_removal_does_not_count_on_a_stopped_replica() {
+    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    cluster.write("a", "1").await;
+    let (range, replica_on) = (FIRST, |store| replica(FIRST, store));
+    let leader = cluster.store(1).host.replica(range).unwrap();
+    assert!(leader.wait_until_caught_up(replica_on(3), TIMEOUT).await);
+    let replica = replica_on(3);
+    cluster
+        .step(3, Step::DestroyReplica { range, replica })
+        .await;
+
+    let change = VoterChange {
+        from: leader.membership().voter_ids().collect(),
+        promote: Vec::new(),
+        remove: vec![replica_on(2)],
+    };
+    let step = Step::ChangeVoters { range, change };
+    let rejected = cluster.try_step(1, step).await;
+    assert!(matches!(rejected, Err(StepError::Busy(_))), "{rejected:?}");
+    cluster.write("a", "2").await;
+
+    // The stopped replica itself can be removed.
+    cluster.change_voters(range, &[], &[replica]).await;
+    cluster.write("a", "3").await;
+    cluster.stop_all().await;
+}
+
 #[tokio::test]
 async fn removed_replica_cannot_be_recreated() {
     let cluster = Cluster::with_first_range(4).await;

@@ -41,7 +41,7 @@ use crate::hibernation::state::liveness::LivenessStatus;
 use crate::hibernation::state::overload::{ActiveGuard, ActiveReplicas};
 use crate::metrics::{HibernationRole, METRICS, WakeCause};
 use crate::replica::read::lease::VoterStatus;
-use crate::replica::{Replica, voter_status};
+use crate::replica::{Replica, has_acked, voter_status};
 
 /// Maximum backoff after a failed attempt to hibernate. Jitter adds up to the same amount again.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -270,16 +270,11 @@ impl Replica {
     /// `since`.
     fn all_acked_since(&self, since: Instant) -> bool {
         let metrics = self.metrics.borrow_watched();
-        let (Some(replication), Some(heartbeat_acks)) = (&metrics.replication, &metrics.heartbeat)
-        else {
+        let Some(replication) = &metrics.replication else {
             return true;
         };
-        let mut followers = replication.iter().filter(|(id, _)| **id != self.id);
-        followers.all(|(id, matched)| {
-            let acked = heartbeat_acks.get(id).copied().flatten();
-            matched.map(|id| id.index) == metrics.last_log_index
-                && acked.is_some_and(|acked| acked.elapsed() < since.elapsed())
-        })
+        let mut followers = replication.keys().filter(|id| **id != self.id);
+        followers.all(|id| has_acked(&metrics, *id, metrics.last_log_index, since))
     }
 
     /// Sends a heartbeat if this is a hibernated leader and a third of its lease has passed.
@@ -304,7 +299,8 @@ impl Replica {
         }
     }
 
-    fn send_heartbeat(&self) {
+    /// Sends a heartbeat to all followers without waiting for the timer.
+    pub(crate) fn send_heartbeat(&self) {
         let raft = self.raft.clone();
         // Ignore the error if the group has just stopped.
         tokio::spawn(async move { raft.trigger().heartbeat().await.ok() });
