@@ -281,7 +281,7 @@ fn choose_target(scores: &[StoreScore], view: &ClusterView<'_>) -> Option<StoreI
 /// zone; the one that is least preferred as leader; the one on the store with the most replicas.
 ///
 /// The leader is removed only if it would have to be moved anyway. A live voter is removed only if
-/// enough live voters remain and a majority of the rest are on stores that are up.
+/// enough live voters remain and a majority of the rest are up and do not lag.
 fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
     let voters = voters(range);
     let limit = view.max_voters(range);
@@ -326,6 +326,7 @@ mod tests {
     use holdfast_common::types::range::Epoch;
 
     use super::*;
+    use crate::cluster::lag::LagTracker;
     use crate::fsm::command::Command;
     use crate::schedule::MAX_PROPOSALS;
     use crate::tests::mock_cluster::MockCluster;
@@ -523,6 +524,28 @@ mod tests {
             changes(&cluster),
             [Some(OperatorKind::RemoveReplica { replica: third })]
         );
+    }
+
+    /// A voter on a full store stays behind, so it cannot form a quorum with the leader.
+    #[test]
+    fn surplus_removal_does_not_count_on_a_lagging_voter() {
+        for store in [2, 3] {
+            let mut cluster = MockCluster::new(&["a"; 3]);
+            cluster.replicate(&[2, 3]);
+            let range = cluster.state.map.iter().next().unwrap();
+            let replica = range.replica_on(StoreId(store)).unwrap().id;
+            cluster.stores.stalled.insert(replica, 0);
+            for _ in 0..10 {
+                cluster.heartbeats();
+                cluster.reports.lag = LagTracker::observe(&cluster.view());
+            }
+
+            cluster.state.settings.replication_factor = 2;
+            assert_eq!(
+                changes(&cluster),
+                [Some(OperatorKind::RemoveReplica { replica })]
+            );
+        }
     }
 
     #[test]

@@ -104,15 +104,17 @@ pub(super) fn propose_move(
 }
 
 /// Returns true if a voter can be removed without replacement: a majority of the remaining voters
-/// are on stores that are up.
+/// are on stores that are up, and do not lag. The range's leader would refuse the change otherwise.
 pub(super) fn can_remove_voter(
     range: &Descriptor,
     voter: ReplicaId,
     view: &ClusterView<'_>,
 ) -> bool {
     let remaining = || range.voters().filter(move |other| other.id != voter);
-    let up = remaining().filter(|other| view.store_health(other.store) == StoreHealth::Up);
-    2 * up.count() > remaining().count()
+    let current = remaining().filter(|other| {
+        view.store_health(other.store) == StoreHealth::Up && !view.reports.lag.is_lagging(other.id)
+    });
+    2 * current.count() > remaining().count()
 }
 
 /// Returns how many of the range's other replicas are in a store's zone, not counting `leaving`.

@@ -156,9 +156,11 @@ impl Replica {
             }
             let changed = clock::timeout_at(deadline, metrics.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
-                return Err(busy(format!(
+                let reason = format!(
                     "only {ready} of the {count} voters after the change are live and caught up"
-                )));
+                );
+                tracing::info!(range = %self.range, reason, "refused to change the voters");
+                return Err(busy(reason));
             }
         }
     }
