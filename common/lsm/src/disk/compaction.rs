@@ -181,6 +181,14 @@ impl CompactionControl {
         self.leaves_free(bytes, if frees_wal { min_free / 8 } else { min_free })
     }
 
+    /// True if writing `bytes` to the WAL could take space that a running flush or a reservation
+    /// needs. Neither can be aborted, so that would fill the disk. The WAL may use most of
+    /// [`MIN_FREE_BYTES`].
+    pub(super) fn conflicts_with_jobs(&self, bytes: u64) -> bool {
+        let has_jobs = self.flushing_bytes.load(Ordering::Relaxed) > 0 || self.reserved_bytes() > 0;
+        has_jobs && !self.leaves_free(bytes, self.min_free() / 16)
+    }
+
     fn leaves_free(&self, bytes: u64, min_free: u64) -> bool {
         self.free_above(min_free) >= Some(bytes + self.reserved_bytes())
     }

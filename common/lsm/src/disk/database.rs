@@ -329,14 +329,15 @@ impl FjallShared {
         self.keyspaces.iter().any(Keyspace::is_flushing)
     }
 
-    /// Locks the writer once no keyspace is stalled. The reclamation thread takes the same lock, so
-    /// the wait happens without it.
-    fn admit(&self) -> Result<MutexGuard<'_, WalWriter>> {
+    /// Locks the writer once no keyspace is stalled, and the running jobs can spare `wal_bytes` of
+    /// disk space. The reclamation thread takes the same lock, so the wait happens without it.
+    fn admit(&self, wal_bytes: u64) -> Result<MutexGuard<'_, WalWriter>> {
         let is_stalled = || {
             let unflushed = |it: &Keyspace| it.unflushed_bytes() as f64 / it.memtable_bytes as f64;
             let memtables: f64 = self.keyspaces.iter().map(unflushed).sum();
             self.keyspaces.iter().any(Keyspace::is_stalled)
                 || (memtables >= MAX_MEMTABLES && self.is_flushing())
+                || self.control.conflicts_with_jobs(wal_bytes)
         };
         loop {
             self.wait_while(is_stalled)?;
@@ -514,7 +515,9 @@ impl Database for FjallDatabase {
                 batch.insert(&keyspace.inner, Bytes::from_static(SENTINEL), Bytes::new());
             }
         }
+        let mut wal_bytes = 0;
         for write in changes {
+            wal_bytes += write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
             let keyspace = &shared.keyspaces[write.keyspace].inner;
             match write.value {
                 Some(value) => batch.insert(keyspace, write.key, value),
@@ -524,7 +527,7 @@ impl Database for FjallDatabase {
 
         // During a flush, sync with the commit. Otherwise fjall's worker could sync this batch and
         // consume its write error.
-        let mut writer = shared.admit()?;
+        let mut writer = shared.admit(wal_bytes as u64)?;
         let durability = shared.is_flushing().then_some(PersistMode::SyncData);
         batch.durability(durability).commit()?;
         writer.unsynced = durability.map_or(writer.unsynced + 1, |_| 0);
@@ -709,7 +712,7 @@ impl Ingestion for FjallIngestion<'_> {
             rewriting: _rewriting,
         } = *self;
         let shared = job.shared;
-        let mut writer = shared.admit()?;
+        let mut writer = shared.admit(0)?;
         // Flush the keyspace first. lsm-tree would otherwise flush the memtable itself, without
         // syncing or rotating the WAL.
         if !shared.seal_all(&mut writer, std::slice::from_ref(job.keyspace))? {

@@ -517,6 +517,36 @@ fn other_work_leaves_the_space_that_a_compaction_has_reserved() {
     assert!(control.has_space(free / 4));
 }
 
+/// Neither job can be aborted, so the disk would fill up if the WAL took their space.
+#[test]
+fn a_commit_waits_for_a_job_that_needs_the_last_space() {
+    let (_dir, db) = create(100);
+    let commit_during = |end_job: Box<dyn FnOnce() + '_>| {
+        set_disk_full(&db, true);
+        let (sender, committed) = mpsc::channel();
+        thread::scope(|scope| {
+            scope.spawn(|| sender.send(write(&db, "b", Some(b"1"))));
+            let early = committed.recv_timeout(Duration::from_millis(200));
+            end_job();
+            assert!(early.is_err(), "the commit did not wait");
+            let result = committed.recv_timeout(TIMEOUT).expect("the commit returns");
+            result.expect("commit");
+        });
+        set_disk_full(&db, false);
+    };
+
+    let flush_lock = fjall(&db).tree.get_flush_lock();
+    write(&db, "a", Some(&[1; 100])).expect("commit");
+    commit_during(Box::new(|| drop(flush_lock)));
+
+    let bytes = 2 * MIB as u64;
+    let reservation = db.shared.control.reserve(bytes, bytes).expect("it fits");
+    commit_during(Box::new(|| {
+        drop(reservation);
+        db.shared.signal(|_| {});
+    }));
+}
+
 #[test]
 fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
     let (dir, db) = two_keyspaces();
