@@ -56,6 +56,9 @@ pub(super) struct LevelSize {
     pub(super) tombstone_bytes: u64,
     /// Bytes of the next level that lie between the first and the last key of this one.
     pub(super) overlap: u64,
+    /// Bytes of the tombstones in the input of this level's next [`Compaction::Partial`]. It is 0
+    /// if that compaction writes to the last level.
+    pub(super) partial_tombstone_bytes: u64,
 }
 
 /// The sizes of a keyspace's levels.
@@ -223,19 +226,25 @@ impl Shape {
             _ => compaction.levels(),
         };
         let levels = &self.levels[range.clone()];
-        let tombstones = if range.contains(&LAST_LEVEL) {
-            0
-        } else {
-            levels.iter().map(|level| level.tombstone_bytes).sum()
-        };
-        let bytes = match compaction {
-            Compaction::Move { .. } => 0,
+        match compaction {
+            Compaction::Move { .. } => (0, 0),
             Compaction::Partial { .. } | Compaction::NarrowPartial { .. } => {
-                (levels[0].bytes + levels[0].overlap) / levels[0].ssts.max(1) as u64
+                // The average is good enough for values, because a compaction can be aborted while
+                // it writes them.
+                let average = (levels[0].bytes + levels[0].overlap) / levels[0].ssts.max(1) as u64;
+                let tombstones = levels[0].partial_tombstone_bytes;
+                (average.max(tombstones), tombstones)
             }
-            _ => levels.iter().map(|level| level.bytes).sum(),
-        };
-        (bytes, tombstones.min(bytes))
+            _ => {
+                let bytes: u64 = levels.iter().map(|level| level.bytes).sum();
+                let tombstones: u64 = if range.contains(&LAST_LEVEL) {
+                    0
+                } else {
+                    levels.iter().map(|level| level.tombstone_bytes).sum()
+                };
+                (bytes, tombstones.min(bytes))
+            }
+        }
     }
 
     /// Returns the library's strategy for a compaction.

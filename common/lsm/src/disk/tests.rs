@@ -496,6 +496,48 @@ fn a_compaction_does_not_start_if_its_tombstones_do_not_fit() {
     assert_eq!(compact(1, LAST_LEVEL), Outcome::Changed);
 }
 
+/// The average SST of level 1 and its share of level 2 are small. But lsm-tree merges all SSTs that
+/// lie within the one in level 2.
+#[test]
+fn a_partial_compaction_counts_all_tombstones_that_it_reads() {
+    let (_dir, db) = create(LARGE);
+    let keyspace = &db.shared.keyspaces[0];
+    let _levels = keyspace.locks.lock(0..=LAST_LEVEL);
+    let compact = |job| {
+        let guard = keyspace.locks.lock(SHAPE);
+        compaction::compact(&db.shared, keyspace, job, guard, None).expect("no failure")
+    };
+    let ingest = |keys: &[String]| {
+        let mut ingestion = db.ingest(0).expect("start");
+        for key in keys {
+            ingestion.write(key.as_bytes(), None).expect("write");
+        }
+        ingestion.finish().expect("finish the ingestion");
+    };
+
+    // Level 2 gets one wide SST, and level 1 eight narrow ones with 600 KB of tombstones each.
+    ingest(&["a".to_owned(), "z".to_owned()]);
+    (0..2).for_each(|from| assert_eq!(compact(Compaction::Move { from }), Outcome::Changed));
+    for sst in 0..8 {
+        let keys = (10..30).map(|number| format!("m{sst}{number:x<30000}"));
+        ingest(&Vec::from_iter(keys));
+    }
+    assert_eq!(compact(Compaction::Move { from: 0 }), Outcome::Changed);
+    let shape = keyspace.version().shape;
+    assert_eq!((shape.levels[1].ssts, shape.levels[2].ssts), (8, 1));
+
+    let job = Compaction::Partial { from: 1 };
+    let (_, tombstone_bytes) = shape.input_bytes(job);
+    assert!(tombstone_bytes >= shape.levels[1].bytes);
+    set_disk_full(&db, true);
+    assert_eq!(compact(job), Outcome::NoSpace);
+
+    // The library makes the choice that was predicted.
+    set_disk_full(&db, false);
+    assert_eq!(compact(job), Outcome::Changed);
+    assert_eq!(keyspace.version().shape.levels[1].ssts, 0);
+}
+
 #[test]
 fn other_work_leaves_the_space_that_a_compaction_has_reserved() {
     let (dir, db) = create(LARGE);
