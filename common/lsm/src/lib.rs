@@ -39,5 +39,7 @@ pub fn open(dir: &Path, options: &Options) -> Result<Arc<dyn Database>> {
         let volume = world.volumes().for_dir(dir);
         return Ok(Arc::new(simulated::SimulatedDatabase::new(volume, options)));
     }
-    Ok(Arc::new(disk::FjallDatabase::open(dir, options)?))
+    let reservations = disk::Reservations::of(dir)?;
+    let database = disk::FjallDatabase::open(dir, options, reservations)?;
+    Ok(Arc::new(database))
 }

@@ -6,8 +6,7 @@
 //! value, aborts a compaction when the disk is almost full or the database closes.
 //!
 //! lsm-tree does not call the filter for tombstones, so nothing can abort a compaction while it
-//! writes them. If other work took the space meanwhile, the disk would fill completely, and the
-//! next write to the WAL would stop the process. Such a compaction therefore has a [`Reservation`].
+//! writes them. They therefore have a [`Reservation`].
 //!
 //! A *version* is a keyspace's set of memtables and files at one time, and its *shape* describes
 //! the SSTs in each level. A compaction is planned for one shape, so the lock `SHAPE` keeps other
@@ -26,13 +25,16 @@ use fjall::compaction::filter::{
 };
 use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use holdfast_common::env::clock;
+use lsm_tree::compaction::{Choice, CompactionStrategy};
 
 use super::database::{BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
 use super::level_locks::{LevelGuard, LevelLocks, SHAPE};
-use super::levels::{Compaction, URGENT_L0_SSTS};
+use super::levels::{Compaction, LAST_LEVEL, URGENT_L0_SSTS};
 use super::reached;
 use super::reclaim::Relocation;
+use super::reservation::{Reservation, Reservations};
+use super::version::{file_bytes, tombstone_bytes};
 use crate::KeyspaceKind;
 
 /// Disk space that flushes and compactions leave for the WAL, in bytes.
@@ -40,6 +42,10 @@ const MIN_FREE_BYTES: u64 = 16 << 20;
 
 /// Bytes that a compaction writes between two checks of the free space.
 const CHECK_BYTES: usize = 1 << 20;
+
+/// Bytes that an SST takes for a row beside its key and its value, at most. That includes a pointer
+/// to a blob.
+const MAX_ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs
 /// during the delay, so it must stay short: commits stall if level 0 fills up meanwhile.
@@ -52,48 +58,15 @@ pub(super) struct CompactionControl {
     pub(super) dir: PathBuf,
     /// [`MIN_FREE_BYTES`], except in tests.
     pub(super) min_free_bytes: AtomicU64,
-    /// Size of the memtables that are being flushed. Other work leaves this much space for them.
-    pub(super) flushing_bytes: AtomicU64,
-    /// The bytes of all [`Reservation`]s. Other work leaves this much space too.
-    reserved_bytes: AtomicU64,
+    reservations: Arc<Reservations>,
     is_stopped: AtomicBool,
 }
 
-/// Disk space that only one compaction may use, until this is dropped.
-pub(super) struct Reservation {
-    control: Arc<CompactionControl>,
-    bytes: u64,
-    /// The part of `bytes` that is for tombstones.
-    tombstone_bytes: u64,
-}
-
-impl Reservation {
-    /// True if the compaction may continue after it has written `value_bytes` of values.
-    ///
-    /// Values that exceed the reservation must leave room for all the tombstones, because it is not
-    /// known how many of them are still to come.
-    pub(super) fn has_space(&self, value_bytes: u64) -> bool {
-        let control = &self.control;
-        let needed = if value_bytes <= self.bytes - self.tombstone_bytes {
-            0
-        } else {
-            self.tombstone_bytes + (control.reserved_bytes() - self.bytes)
-        };
-        control.free_above(control.min_free()) >= Some(needed)
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        let reserved = &self.control.reserved_bytes;
-        reserved.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
 impl CompactionControl {
-    pub(super) fn new(dir: &Path) -> Self {
+    pub(super) fn new(dir: &Path, reservations: Arc<Reservations>) -> Self {
         Self {
             dir: dir.to_owned(),
+            reservations,
             min_free_bytes: AtomicU64::new(MIN_FREE_BYTES),
             ..Self::default()
         }
@@ -111,15 +84,6 @@ impl CompactionControl {
     /// space. Fails if the job must be aborted, because the disk is full or the database is
     /// closing.
     pub(super) fn admit(&self, unchecked: &mut usize, bytes: usize) -> io::Result<()> {
-        self.admit_if(unchecked, bytes, || self.has_space(0))
-    }
-
-    fn admit_if(
-        &self,
-        unchecked: &mut usize,
-        bytes: usize,
-        has_space: impl FnOnce() -> bool,
-    ) -> io::Result<()> {
         if self.is_stopped() {
             return Err(io::Error::new(
                 ErrorKind::Interrupted,
@@ -129,84 +93,74 @@ impl CompactionControl {
         *unchecked += bytes;
         if *unchecked >= CHECK_BYTES {
             *unchecked = 0;
-            if !has_space() {
+            if !self.has_space(0) {
                 return Err(ErrorKind::StorageFull.into());
             }
         }
         Ok(())
     }
 
-    /// Reserves the space for `tombstone_bytes`, and for as much of a compaction's other output as
-    /// fits. `bytes` is the total. Returns `None` if the tombstones do not fit.
-    pub(super) fn reserve(
-        self: &Arc<Self>,
-        bytes: u64,
+    /// Reserves the space for a flush of `bytes`. Returns `None` if they do not fit.
+    ///
+    /// A flush that helps to delete an old WAL file may use most of [`MIN_FREE_BYTES`]. That file
+    /// could otherwise keep the disk too full for the flush.
+    pub(super) fn reserve_flush(&self, bytes: u64, frees_wal: bool) -> Option<Arc<Reservation>> {
+        let min_free = self.min_free() / if frees_wal { 8 } else { 1 };
+        let fits = |reserved| self.leaves_free(reserved, min_free);
+        self.reservations
+            .add(Reservation::flush(&self.dir, bytes), fits)
+    }
+
+    /// Reserves the space for the tombstones of a compaction that the calling thread is about to
+    /// run. Returns `None` if they do not fit.
+    pub(super) fn reserve_compaction(
+        &self,
         tombstone_bytes: u64,
-    ) -> Option<Reservation> {
-        let reservation = |bytes, tombstone_bytes| Reservation {
-            control: Arc::clone(self),
-            bytes,
-            tombstone_bytes,
-        };
-        // So few tombstones need no reservation. A compaction writes as much between two checks of
-        // the free space anyway.
+        max_output_bytes: u64,
+    ) -> Option<Arc<Reservation>> {
+        // So few tombstones need no space. A compaction writes as much between two checks of the
+        // free space anyway.
         if tombstone_bytes < CHECK_BYTES as u64 {
-            return Some(reservation(0, 0));
+            return Some(Arc::new(Reservation::flush(&self.dir, 0)));
         }
-
-        let free = self.free_above(self.min_free())?;
-        let granted = |reserved: u64| bytes.min(free.saturating_sub(reserved));
-        let add =
-            |reserved| (granted(reserved) >= tombstone_bytes).then(|| reserved + granted(reserved));
-        let before = self
-            .reserved_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        Some(reservation(granted(before.ok()?), tombstone_bytes))
+        let reservation = Reservation::compaction(&self.dir, tombstone_bytes, max_output_bytes);
+        let fits = |reserved| self.leaves_free(reserved, self.min_free());
+        self.reservations.add(reservation, fits)
     }
 
+    /// Returns the reserved bytes that the jobs on this file system have yet to write.
     pub(super) fn reserved_bytes(&self) -> u64 {
-        self.reserved_bytes.load(Ordering::Relaxed)
+        self.reservations.remaining_bytes(None)
     }
 
-    /// True if writing `bytes` beside the running flushes and the reservations leaves enough free
-    /// space, or if the file system does not report it.
+    /// Like [`Self::reserved_bytes`], but only for the jobs of this database.
+    pub(super) fn own_reserved_bytes(&self) -> u64 {
+        self.reservations.remaining_bytes(Some(&self.dir))
+    }
+
+    /// True if writing `bytes` beside the reservations leaves enough free space, or if the file
+    /// system does not report it.
     pub(super) fn has_space(&self, bytes: u64) -> bool {
-        self.leaves_free(bytes, self.min_free())
+        self.leaves_free(bytes + self.reserved_bytes(), self.min_free())
     }
 
-    /// Like [`Self::has_space`], but a flush that helps to delete an old WAL file may use most of
-    /// [`MIN_FREE_BYTES`]. That file could otherwise keep the disk too full for the flush.
-    pub(super) fn has_space_to_flush(&self, bytes: u64, frees_wal: bool) -> bool {
-        let min_free = self.min_free();
-        self.leaves_free(bytes, if frees_wal { min_free / 8 } else { min_free })
-    }
-
-    /// True if writing `bytes` to the WAL could take space that a running flush or a reservation
-    /// needs. Neither can be aborted, so that would fill the disk. The WAL may use most of
+    /// True if writing `bytes` to the WAL could take reserved space. The WAL may use most of
     /// [`MIN_FREE_BYTES`].
     pub(super) fn conflicts_with_jobs(&self, bytes: u64) -> bool {
-        let has_jobs = self.flushing_bytes.load(Ordering::Relaxed) > 0 || self.reserved_bytes() > 0;
-        has_jobs && !self.leaves_free(bytes, self.min_free() / 16)
+        let reserved = self.reserved_bytes();
+        reserved > 0 && !self.leaves_free(bytes + reserved, self.min_free() / 16)
     }
 
-    fn leaves_free(&self, bytes: u64, min_free: u64) -> bool {
-        self.free_above(min_free) >= Some(bytes + self.reserved_bytes())
+    /// True if `min_free` bytes remain after writing `bytes`, or if that is unknown.
+    pub(super) fn leaves_free(&self, bytes: u64, min_free: u64) -> bool {
+        let Ok(disk) = rustix::fs::statvfs(&self.dir) else {
+            return true;
+        };
+        disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes.saturating_add(min_free)
     }
 
     fn min_free(&self) -> u64 {
         self.min_free_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Returns the free bytes above `min_free` that remain after the running flushes, or `None` if
-    /// less than `min_free` remains.
-    fn free_above(&self, min_free: u64) -> Option<u64> {
-        let Ok(disk) = rustix::fs::statvfs(&self.dir) else {
-            return Some(u64::MAX);
-        };
-        let needed = min_free.saturating_add(self.flushing_bytes.load(Ordering::Relaxed));
-        disk.f_bavail
-            .saturating_mul(disk.f_frsize)
-            .checked_sub(needed)
     }
 }
 
@@ -258,13 +212,12 @@ impl Factory for FilterFactory {
 struct OptionalFilter(Option<JobFilter>);
 
 struct JobFilter {
-    reservation: Reservation,
+    control: Arc<CompactionControl>,
+    reservation: Arc<Reservation>,
     locks: Arc<LevelLocks>,
     kind: KeyspaceKind,
     /// The values to move out of blob files whose space is being reclaimed.
     relocation: Option<Relocation>,
-    /// Bytes that the compaction has written so far, without tombstones.
-    value_bytes: u64,
     unchecked_bytes: usize,
 }
 
@@ -289,10 +242,12 @@ impl CompactionFilter for OptionalFilter {
             (Verdict::Keep, key.len())
         };
 
-        job.value_bytes += bytes as u64;
-        let has_space = || job.reservation.has_space(job.value_bytes);
-        let control = &job.reservation.control;
-        control.admit_if(&mut job.unchecked_bytes, bytes, has_space)?;
+        if !matches!(verdict, Verdict::Destroy) {
+            // The index may repeat the key.
+            let stored_bytes = bytes + key.len() + MAX_ROW_OVERHEAD_BYTES;
+            job.reservation.add_value(stored_bytes as u64);
+        }
+        job.control.admit(&mut job.unchecked_bytes, bytes)?;
         Ok(verdict)
     }
 
@@ -351,7 +306,7 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
         let is_l0 = compaction.levels().contains(&0);
         let is_worth_trying = matches!(keyspace.kind, KeyspaceKind::Log(_))
             || (is_l0 && shape.levels[0].ssts >= URGENT_L0_SSTS);
-        let (bytes, _) = shape.input_bytes(compaction);
+        let bytes = shape.input_bytes(compaction);
         let was_reserved = shared.control.reserved_bytes() > 0;
         let may_fit =
             is_worth_trying || bytes < CHECK_BYTES as u64 || shared.control.has_space(bytes);
@@ -365,7 +320,7 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
         }
         outcome = outcome.max(result);
 
-        // Space that another compaction has reserved will be free again. So level 0 counts as
+        // Space that another job has reserved may be free again soon. So level 0 counts as
         // blocked only if its compaction did not fit while nothing was reserved.
         let is_reserved = was_reserved || shared.control.reserved_bytes() > 0;
         is_l0_blocked |= is_l0 && result == Outcome::NoSpace && !is_reserved;
@@ -376,6 +331,38 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
         return Err(io::Error::from(ErrorKind::StorageFull).into());
     }
     Ok(outcome)
+}
+
+/// Asks `strategy` for its input, and returns the bytes of that and of the tombstones in it.
+/// Returns `None` if the output has too few tombstones to matter.
+///
+/// An estimate would not do. lsm-tree merges all SSTs that lie within the keys of one in the next
+/// level, so even a partial compaction can read the tombstones of a whole deleted range.
+pub(super) fn measure_input(
+    keyspace: &Keyspace,
+    strategy: &dyn CompactionStrategy,
+) -> Option<(u64, u64)> {
+    let levels = keyspace.version().shape.levels;
+    if levels.iter().map(|it| it.tombstone_bytes).sum::<u64>() < CHECK_BYTES as u64 {
+        return None;
+    }
+
+    // The default state knows of no other compaction. The caller's locks keep them out of the way.
+    let tree = &keyspace.inner.tree;
+    let version = tree.current_version();
+    let choice = strategy.choose(&version, tree.tree_config(), &Default::default());
+    let Choice::Merge(input) = choice else {
+        return None;
+    };
+
+    // The last level keeps no tombstones.
+    let ssts = version.iter_tables();
+    let ssts = Vec::from_iter(
+        ssts.filter(|it| input.table_ids.contains(&it.id()))
+            .cloned(),
+    );
+    let keeps_tombstones = usize::from(input.dest_level) < LAST_LEVEL;
+    keeps_tombstones.then(|| (file_bytes(&ssts), tombstone_bytes(&ssts)))
 }
 
 /// Runs a compaction whose levels the caller has locked.
@@ -393,24 +380,28 @@ pub(super) fn compact(
     let strategy = shape.strategy(compaction);
     let before = keyspace.version().id;
 
-    let (bytes, tombstone_bytes) = shape.input_bytes(compaction);
-    let Some(reservation) = shared.control.reserve(bytes, tombstone_bytes) else {
+    // The output is no larger than the input, except for the values that move to new blob files.
+    let (input_bytes, tombstone_bytes) = measure_input(keyspace, &*strategy).unwrap_or_default();
+    let max_output_bytes = relocation.as_ref().map_or(input_bytes, |_| u64::MAX);
+    let control = Arc::clone(&shared.control);
+    let Some(reservation) = control.reserve_compaction(tombstone_bytes, max_output_bytes) else {
         return Ok(Outcome::NoSpace);
     };
 
     keyspace.begin_job();
     SHAPE_GUARD.set(Some(shape_guard));
     NEXT_FILTER.set(Some(JobFilter {
-        reservation,
+        control,
+        reservation: Arc::clone(&reservation),
         locks: Arc::clone(&keyspace.locks),
         kind: keyspace.kind.clone(),
         relocation,
-        value_bytes: 0,
         unchecked_bytes: 0,
     }));
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.
     let result = tree.compact(strategy, SeqNo::MAX);
-    NEXT_FILTER.take();
+    // lsm-tree drops the filter before it has written the end of the last SST.
+    drop((NEXT_FILTER.take(), reservation));
     let shape_guard = SHAPE_GUARD.take();
 
     let outcome = match result {

@@ -39,6 +39,7 @@ use tokio::sync::oneshot;
 
 use super::compaction::{self, CompactionControl};
 use super::keyspace::Keyspace;
+use super::reservation::Reservations;
 use super::{SENTINEL, reached, reclaim, wal_files};
 use crate::wal::MARKER_KEY;
 use crate::{
@@ -130,8 +131,12 @@ impl BackgroundSignals {
 }
 
 impl FjallDatabase {
-    pub(crate) fn open(dir: &Path, options: &Options) -> Result<Self> {
-        let control = Arc::new(CompactionControl::new(dir));
+    pub(crate) fn open(
+        dir: &Path,
+        options: &Options,
+        reservations: Arc<Reservations>,
+    ) -> Result<Self> {
+        let control = Arc::new(CompactionControl::new(dir, reservations));
         let compression = if options.compression {
             CompressionType::Lz4
         } else {
@@ -295,11 +300,6 @@ impl FjallShared {
             self.fail(None);
         })?;
         self.signal(|signals| {
-            let versions = self.keyspaces.iter().map(Keyspace::version);
-            let sealed = versions.filter_map(|version| Some(version.sealed.as_ref()?.size()));
-            self.control
-                .flushing_bytes
-                .store(sealed.sum(), Ordering::Relaxed);
             signals.changes += 1;
             signals.needs_cleanup = true;
         });
@@ -337,14 +337,20 @@ impl FjallShared {
             let memtables: f64 = self.keyspaces.iter().map(unflushed).sum();
             self.keyspaces.iter().any(Keyspace::is_stalled)
                 || (memtables >= MAX_MEMTABLES && self.is_flushing())
-                || self.control.conflicts_with_jobs(wal_bytes)
         };
         loop {
             self.wait_while(is_stalled)?;
             let writer = self.writer.lock();
-            if !is_stalled() {
+            if is_stalled() {
+                continue;
+            }
+            if !self.control.conflicts_with_jobs(wal_bytes) {
                 return Ok(writer);
             }
+
+            // Nothing signals that the disk has more space, or that another database's job is done.
+            drop(writer);
+            self.changed.wait_for(&mut self.signals.lock(), FLUSH_POLL);
         }
     }
 
@@ -363,8 +369,11 @@ impl FjallShared {
     /// Otherwise an empty memtable counts as sealed.
     fn seal(&self, writer: &mut WalWriter, keyspace: &Keyspace) -> Result<bool> {
         let active = Arc::clone(&keyspace.version().active);
-        let fits = |bytes| self.control.has_space_to_flush(bytes, self.has_old_wal());
-        if keyspace.is_flushing() || active.is_empty() || !fits(0) {
+        let frees_wal = self.has_old_wal();
+        if keyspace.is_flushing()
+            || active.is_empty()
+            || self.control.reserve_flush(0, frees_wal).is_none()
+        {
             return Ok(!keyspace.is_flushing() && active.is_empty());
         }
 
@@ -376,16 +385,17 @@ impl FjallShared {
             garbage.extend(values.filter(|row| is_garbage(&row.key().user_key)));
         }
         let garbage_bytes: usize = garbage.iter().map(|row| row.value().len()).sum();
-        if !fits(active.size() - garbage_bytes as u64) {
+        let bytes = active.size() - garbage_bytes as u64;
+        let Some(space) = self.control.reserve_flush(bytes, frees_wal) else {
             return Ok(false);
-        }
+        };
         for row in garbage {
             row.remove();
         }
 
         // Sync first, so that the SST holds no batch that a power failure can remove from the WAL.
         self.sync(writer, PersistMode::SyncData)?;
-        self.update(keyspace, || keyspace.inner.rotate_memtable().map(|_| None))?;
+        self.update(keyspace, || keyspace.seal(space).map(|()| None))?;
         reached("sealed");
         Ok(true)
     }
@@ -615,7 +625,7 @@ impl Database for FjallDatabase {
         let wal_bytes = self.wal_files()?.iter().map(|file| file.bytes).sum();
         let working_bytes: u64 = keyspaces.map(Keyspace::working_bytes).sum();
         Ok(DiskNeeds {
-            working_bytes: working_bytes.max(self.shared.control.reserved_bytes()),
+            working_bytes: working_bytes.max(self.shared.control.own_reserved_bytes()),
             wal_bytes: max_wal_bytes.saturating_sub(wal_bytes),
         })
     }

@@ -17,6 +17,7 @@ use fjall::{AbstractTree as _, AnyTree, Result, SeqNo};
 use parking_lot::{Mutex, RwLock};
 
 use super::level_locks::LevelLocks;
+use super::reservation::Reservation;
 use super::version::{Version, VersionAt};
 use crate::file::{BLOB_DIR, SST_DIR, remove_if_exists};
 use crate::{IoDelta, KeyspaceKind, Stats};
@@ -37,6 +38,8 @@ pub(super) struct Keyspace {
     pub(super) locks: Arc<LevelLocks>,
     /// See [`Stats::dead_bytes`].
     pub(super) dead_bytes: AtomicU64,
+    /// The disk space for the flush of the sealed memtable.
+    flush_space: Mutex<Option<Arc<Reservation>>>,
     /// The bytes that were flushed and compacted since the last [`take_io`](Self::take_io), and the
     /// block counters at that time.
     io: Mutex<IoDelta>,
@@ -77,6 +80,7 @@ impl Keyspace {
             kind,
             locks: Arc::default(),
             dead_bytes: AtomicU64::new(0),
+            flush_space: Mutex::default(),
             io: Mutex::default(),
             memtable_bytes: memtable_bytes.max(1),
             current: RwLock::new(VersionAt { version, seqno }),
@@ -117,12 +121,22 @@ impl Keyspace {
             &old.blob_files,
         )?);
         self.count_io(&old, &version);
+        if version.sealed.is_none() {
+            *self.flush_space.lock() = None;
+        }
         let mut current = self.current.write();
         current.version = version;
         current.seqno = seqno.unwrap_or(current.seqno);
         drop(current);
         self.retired.lock().push(old);
         Ok(())
+    }
+
+    /// Seals the active memtable, and keeps `space` until it is flushed. Must be called as the
+    /// `change` of an [`update`](Self::update).
+    pub(super) fn seal(&self, space: Arc<Reservation>) -> Result<()> {
+        *self.flush_space.lock() = Some(space);
+        self.inner.rotate_memtable().map(drop)
     }
 
     pub(super) fn is_flushing(&self) -> bool {

@@ -56,9 +56,6 @@ pub(super) struct LevelSize {
     pub(super) tombstone_bytes: u64,
     /// Bytes of the next level that lie between the first and the last key of this one.
     pub(super) overlap: u64,
-    /// Bytes of the tombstones in the input of this level's next [`Compaction::Partial`]. It is 0
-    /// if that compaction writes to the last level.
-    pub(super) partial_tombstone_bytes: u64,
 }
 
 /// The sizes of a keyspace's levels.
@@ -218,32 +215,16 @@ impl Shape {
         bytes.min(own.overlap)
     }
 
-    /// Estimates the input of a compaction: its bytes, and those of the tombstones that it keeps.
-    /// The last level keeps none.
-    pub(super) fn input_bytes(&self, compaction: Compaction) -> (u64, u64) {
-        let range = match compaction {
-            Compaction::NarrowLevel0 => 0..=0,
-            _ => compaction.levels(),
-        };
-        let levels = &self.levels[range.clone()];
+    /// Estimates the bytes of a compaction's input.
+    pub(super) fn input_bytes(&self, compaction: Compaction) -> u64 {
+        let levels = &self.levels[compaction.levels()];
         match compaction {
-            Compaction::Move { .. } => (0, 0),
+            Compaction::Move { .. } => 0,
             Compaction::Partial { .. } | Compaction::NarrowPartial { .. } => {
-                // The average is good enough for values, because a compaction can be aborted while
-                // it writes them.
-                let average = (levels[0].bytes + levels[0].overlap) / levels[0].ssts.max(1) as u64;
-                let tombstones = levels[0].partial_tombstone_bytes;
-                (average.max(tombstones), tombstones)
+                (levels[0].bytes + levels[0].overlap) / levels[0].ssts.max(1) as u64
             }
-            _ => {
-                let bytes: u64 = levels.iter().map(|level| level.bytes).sum();
-                let tombstones: u64 = if range.contains(&LAST_LEVEL) {
-                    0
-                } else {
-                    levels.iter().map(|level| level.tombstone_bytes).sum()
-                };
-                (bytes, tombstones.min(bytes))
-            }
+            Compaction::NarrowLevel0 => levels[0].bytes,
+            _ => levels.iter().map(|level| level.bytes).sum(),
         }
     }
 

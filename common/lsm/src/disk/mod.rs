@@ -14,6 +14,7 @@ mod keyspace;
 mod level_locks;
 mod levels;
 mod reclaim;
+mod reservation;
 mod scan;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ pub(crate) mod wal_files;
 
 pub(crate) use self::database::FjallDatabase;
 pub use self::keyspace::STALL_RUNS;
+pub(crate) use self::reservation::Reservations;
 
 /// The key of a row that readers do not see, and that a batch adds to each keyspace that it writes.
 ///

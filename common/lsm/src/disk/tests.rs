@@ -28,6 +28,7 @@ use super::compaction::{self, Outcome};
 use super::database::FjallDatabase;
 use super::level_locks::SHAPE;
 use super::levels::{Compaction, LAST_LEVEL};
+use super::reservation::Reservations;
 use crate::*;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,14 +69,24 @@ fn open_in(dir: &TempDir, memtable_bytes: u64, filter: Option<GarbageFilter>) ->
     open_kind(dir, memtable_bytes, KeyspaceKind::Rows(filter))
 }
 
+/// Opens a database that ignores the jobs of other tests.
 fn open_kind(dir: &TempDir, memtable_bytes: u64, kind: KeyspaceKind) -> FjallDatabase {
+    open_beside(dir, memtable_bytes, kind, Arc::default())
+}
+
+fn open_beside(
+    dir: &TempDir,
+    memtable_bytes: u64,
+    kind: KeyspaceKind,
+    reservations: Arc<Reservations>,
+) -> FjallDatabase {
     let options = Options {
         keyspaces: vec![("rows", kind)],
         cache_bytes: 1 << 20,
         memtable_bytes,
         compression: false,
     };
-    FjallDatabase::open(dir.path(), &options).expect("open")
+    FjallDatabase::open(dir.path(), &options, reservations).expect("open")
 }
 
 fn create(memtable_bytes: u64) -> (TempDir, FjallDatabase) {
@@ -432,7 +443,7 @@ fn two_keyspaces() -> (TempDir, FjallDatabase) {
         memtable_bytes: 16 << 20,
         compression: false,
     };
-    let db = FjallDatabase::open(dir.path(), &options).expect("open");
+    let db = FjallDatabase::open(dir.path(), &options, Arc::default()).expect("open");
     (dir, db)
 }
 
@@ -527,12 +538,13 @@ fn a_partial_compaction_counts_all_tombstones_that_it_reads() {
     assert_eq!((shape.levels[1].ssts, shape.levels[2].ssts), (8, 1));
 
     let job = Compaction::Partial { from: 1 };
-    let (_, tombstone_bytes) = shape.input_bytes(job);
+    let input = compaction::measure_input(keyspace, &*shape.strategy(job));
+    let (_, tombstone_bytes) = input.expect("it has tombstones");
     assert!(tombstone_bytes >= shape.levels[1].bytes);
     set_disk_full(&db, true);
     assert_eq!(compact(job), Outcome::NoSpace);
 
-    // The library makes the choice that was predicted.
+    // The library makes the same choice again.
     set_disk_full(&db, false);
     assert_eq!(compact(job), Outcome::Changed);
     assert_eq!(keyspace.version().shape.levels[1].ssts, 0);
@@ -545,48 +557,53 @@ fn other_work_leaves_the_space_that_a_compaction_has_reserved() {
     let disk = rustix::fs::statvfs(dir.path()).expect("statvfs");
     let free = disk.f_bavail * disk.f_frsize;
 
-    // The arguments are the size of a compaction's output, and the part of it that is tombstones.
-    // Only the tombstones must fit.
-    let reservation = control.reserve(2 * free, free / 4 * 3).expect("it fits");
-    assert!(control.reserve(free / 2, free / 2).is_none());
-    assert!(!control.has_space(free / 2) && !control.has_space_to_flush(free / 2, true));
+    // The arguments are the size of a compaction's tombstones, and that of its whole output. Only
+    // the tombstones must fit.
+    let reservation = control.reserve_compaction(free / 4 * 3, 2 * free);
+    assert!(reservation.is_some());
+    assert!(control.reserve_compaction(free / 2, free / 2).is_none());
+    assert!(!control.has_space(free / 2) && control.reserve_flush(free / 2, true).is_none());
     assert!(db.disk_needs().expect("measure").working_bytes > free / 2);
 
-    // Suppose that the compaction has written half of the bytes. They may all be values.
-    control.min_free_bytes.store(free / 2, Ordering::Relaxed);
-    assert!(reservation.has_space(0) && !reservation.has_space(free / 2));
+    // The jobs that were refused have reserved nothing.
     drop(reservation);
-    assert!(control.has_space(free / 4));
+    assert!(control.has_space(free / 4 * 3));
 }
 
 /// Neither job can be aborted, so the disk would fill up if the WAL took their space.
 #[test]
 fn a_commit_waits_for_a_job_that_needs_the_last_space() {
-    let (_dir, db) = create(100);
-    let commit_during = |end_job: Box<dyn FnOnce() + '_>| {
-        set_disk_full(&db, true);
+    let commit_during = |db: &FjallDatabase, end_job: Box<dyn FnOnce() + '_>| {
+        set_disk_full(db, true);
         let (sender, committed) = mpsc::channel();
         thread::scope(|scope| {
-            scope.spawn(|| sender.send(write(&db, "b", Some(b"1"))));
+            scope.spawn(|| sender.send(write(db, "b", Some(b"1"))));
             let early = committed.recv_timeout(Duration::from_millis(200));
             end_job();
             assert!(early.is_err(), "the commit did not wait");
             let result = committed.recv_timeout(TIMEOUT).expect("the commit returns");
             result.expect("commit");
         });
-        set_disk_full(&db, false);
+        set_disk_full(db, false);
     };
 
-    let flush_lock = fjall(&db).tree.get_flush_lock();
-    write(&db, "a", Some(&[1; 100])).expect("commit");
-    commit_during(Box::new(|| drop(flush_lock)));
+    // The job may belong to another database on the same file system.
+    for is_own_job in [true, false] {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("create a temp directory"));
+        let [owner, neighbor] = dirs.each_ref().map(|dir| {
+            let reservations = Reservations::of(dir.path()).expect("find the file system");
+            open_beside(dir, 100, KeyspaceKind::Rows(None), reservations)
+        });
+        let db = if is_own_job { &owner } else { &neighbor };
 
-    let bytes = 2 * MIB as u64;
-    let reservation = db.shared.control.reserve(bytes, bytes).expect("it fits");
-    commit_during(Box::new(|| {
-        drop(reservation);
-        db.shared.signal(|_| {});
-    }));
+        let flush_lock = fjall(&owner).tree.get_flush_lock();
+        write(&owner, "a", Some(&[1; 100])).expect("commit");
+        commit_during(db, Box::new(|| drop(flush_lock)));
+
+        let (control, bytes) = (&owner.shared.control, 2 * MIB as u64);
+        let reservation = control.reserve_compaction(bytes, bytes).expect("it fits");
+        commit_during(db, Box::new(|| drop(reservation)));
+    }
 }
 
 #[test]

@@ -31,7 +31,7 @@ use lsm_tree::{BoxedIterator, InternalValue, Memtable, Table, Tree};
 
 use super::SENTINEL;
 use super::blob::{self, BlobFile};
-use super::levels::{LAST_LEVEL, Shape};
+use super::levels::Shape;
 use super::scan::{KeyScan, OwnedRange};
 use crate::{BlockBounds, Iter, KeyRange, Scan, Snapshot};
 
@@ -252,70 +252,22 @@ fn measure(runs: &[Run], memtable_bytes: u64) -> Shape {
         if let Some(next) = runs.iter().find(|next| next.level == run.level + 1) {
             let [first, last] = [0, run.ssts.len() - 1].map(|at| &run.ssts[at].metadata.key_range);
             size.overlap = file_bytes(&next.ssts[next.overlapping(first.min(), last.max())]);
-            if run.level > 0 && next.level < LAST_LEVEL {
-                size.partial_tombstone_bytes = partial_tombstone_bytes(run, next);
-            }
         }
     }
     shape
 }
 
-fn file_bytes(ssts: &[Table]) -> u64 {
+pub(super) fn file_bytes(ssts: &[Table]) -> u64 {
     ssts.iter().map(|sst| sst.metadata.file_size).sum()
 }
 
 /// An SST records only the number of its tombstones, so this assumes the average entry size.
-fn tombstone_bytes(ssts: &[Table]) -> u64 {
+pub(super) fn tombstone_bytes(ssts: &[Table]) -> u64 {
     let in_sst = |sst: &Table| {
         let entries = sst.metadata.item_count.max(1);
         sst.metadata.file_size.div_ceil(entries) * sst.tombstone_count()
     };
     ssts.iter().map(in_sst).sum()
-}
-
-/// Returns the bytes of the tombstones that a partial compaction of `run` into `next` reads.
-///
-/// lsm-tree does not reveal its choice in advance, so this predicts it. If an SST overlaps none in
-/// `next`, the library only moves it. Otherwise it takes the smallest input that consists of
-/// adjacent SSTs of `next`, and of all SSTs of `run` that lie within their keys. That can be far
-/// more than the average: one wide SST may contain the tombstones of a whole deleted range.
-fn partial_tombstone_bytes(run: &Run, next: &Run) -> u64 {
-    let mut inputs = Vec::new();
-    for sst in run.ssts.iter() {
-        let keys = &sst.metadata.key_range;
-        let mut window = next.overlapping(keys.min(), keys.max());
-        if window.is_empty() {
-            return 0;
-        }
-
-        // The window must contain the SST, so add a neighbor on each side on which it falls short.
-        let keys_at = |position: usize| &next.ssts[position].metadata.key_range;
-        if window.start > 0 && keys_at(window.start).min() > keys.min() {
-            window.start -= 1;
-        }
-        if window.end < next.ssts.len() && keys_at(window.end - 1).max() < keys.max() {
-            window.end += 1;
-        }
-        let (first, last) = (keys_at(window.start).min(), keys_at(window.end - 1).max());
-        if first > keys.min() || last < keys.max() {
-            continue;
-        }
-
-        let starts_before = |sst: &Table| sst.metadata.key_range.min() < first;
-        let rest = &run.ssts[run.ssts.partition_point(starts_before)..];
-        let contained = &rest[..rest.partition_point(|sst| sst.metadata.key_range.max() <= last)];
-        inputs.push((window, contained));
-    }
-
-    // Many SSTs can have the same window, and it is enough to measure it once.
-    inputs.dedup_by(|(window, _), (previous, _)| window == previous);
-    let smallest = inputs
-        .into_iter()
-        .map(|(window, contained)| (&next.ssts[window], contained))
-        .min_by_key(|(window, contained)| file_bytes(window) + file_bytes(contained));
-    smallest.map_or(0, |(window, contained)| {
-        tombstone_bytes(window) + tombstone_bytes(contained)
-    })
 }
 
 /// Returns the number and the stored bytes of each file's dead blobs. lsm-tree exposes them only in

@@ -72,7 +72,7 @@ impl Round<'_> {
             if version.l0_runs < 2 {
                 return Ok(true);
             }
-            self.compact_if_fits(Compaction::NarrowLevel0, version.shape.levels[0].bytes)?;
+            self.compact_if_fits(Compaction::NarrowLevel0)?;
         }
         drop((version, levels));
 
@@ -103,17 +103,18 @@ impl Round<'_> {
                 _ if from + 1 == LAST_LEVEL => Compaction::Partial { from },
                 _ => Compaction::NarrowPartial { from },
             };
-            match self.compact_if_fits(compaction, shape.input_bytes(compaction).0)? {
+            match self.compact_if_fits(compaction)? {
                 Outcome::Changed => {}
                 outcome => return Ok(outcome),
             }
         }
     }
 
-    /// Runs a compaction of about `bytes`, whose levels the caller has locked.
-    fn compact_if_fits(&self, compaction: Compaction, bytes: u64) -> Result<Outcome> {
+    /// Runs a compaction whose levels the caller has locked.
+    fn compact_if_fits(&self, compaction: Compaction) -> Result<Outcome> {
         // Delete the files that earlier compactions have replaced, so that their space counts.
         self.keyspace.clean_up()?;
+        let bytes = self.keyspace.version().shape.input_bytes(compaction);
         if !self.shared.control.has_space(bytes) {
             return Ok(Outcome::NoSpace);
         }
