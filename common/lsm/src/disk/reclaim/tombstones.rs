@@ -78,15 +78,15 @@ impl Round<'_> {
 
         // Then move the tombstones down, one level at a time. Lock that level and all below it,
         // because an ordinary compaction would merge the narrow SSTs again. Level 0 is not locked,
-        // and can still be compacted into a new level.
+        // and can still be compacted into a new level. If a level does not fit, those below it may
+        // free the space for the next pass.
         let top = self.keyspace.version().shape.next_used(0);
+        let mut had_space = true;
         for from in top..LAST_LEVEL {
             let _levels = self.keyspace.locks.lock(from..=LAST_LEVEL);
-            if self.drain_level(from)? == Outcome::NoSpace {
-                return Ok(false);
-            }
+            had_space &= self.drain_level(from)? != Outcome::NoSpace;
         }
-        Ok(true)
+        Ok(had_space)
     }
 
     /// Moves a level that has tombstones into the next one, a few SSTs at a time.
