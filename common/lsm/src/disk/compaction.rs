@@ -144,15 +144,19 @@ impl CompactionControl {
         self.leaves_free(bytes + self.reserved_bytes(), self.min_free())
     }
 
-    /// True if writing `bytes` to the WAL could take reserved space. The WAL may use most of
-    /// [`MIN_FREE_BYTES`].
+    /// True if `bytes` fit in the WAL, which may use most of [`MIN_FREE_BYTES`].
+    pub(super) fn has_space_for_wal(&self, bytes: u64) -> bool {
+        self.leaves_free(bytes, self.min_free() / 16)
+    }
+
+    /// True if writing `bytes` to the WAL could take reserved space.
     pub(super) fn conflicts_with_jobs(&self, bytes: u64) -> bool {
         let reserved = self.reserved_bytes();
-        reserved > 0 && !self.leaves_free(bytes + reserved, self.min_free() / 16)
+        reserved > 0 && !self.has_space_for_wal(bytes + reserved)
     }
 
     /// True if `min_free` bytes remain after writing `bytes`, or if that is unknown.
-    pub(super) fn leaves_free(&self, bytes: u64, min_free: u64) -> bool {
+    fn leaves_free(&self, bytes: u64, min_free: u64) -> bool {
         let Ok(disk) = rustix::fs::statvfs(&self.dir) else {
             return true;
         };

@@ -41,7 +41,7 @@ use super::compaction::{self, CompactionControl};
 use super::keyspace::Keyspace;
 use super::reservation::Reservations;
 use super::{SENTINEL, reached, reclaim, wal_files};
-use crate::wal::MARKER_KEY;
+use crate::wal::{ITEM_HEADER_BYTES, MARKER_KEY};
 use crate::{
     Database, DiskNeeds, Ingestion, IoDelta, KeyspaceId, KeyspaceKind, KeyspaceWrite, Options,
     ReclaimMode, Snapshot, Stats, WalFile,
@@ -55,6 +55,9 @@ const CLEANUP_POLL: Duration = Duration::from_millis(500);
 
 /// Time for which commits do not try again to flush to a full disk. A try may scan a memtable.
 const SEAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Time for which a commit waits for space after a job has taken it. The commit is then tried.
+const MAX_SPACE_WAIT: Duration = Duration::from_secs(10);
 
 /// Number of WAL files at which all keyspaces are flushed together. A keyspace that fills slowly
 /// would otherwise keep old files from being deleted.
@@ -338,13 +341,21 @@ impl FjallShared {
             self.keyspaces.iter().any(Keyspace::is_stalled)
                 || (memtables >= MAX_MEMTABLES && self.is_flushing())
         };
+        let mut last_conflict: Option<Instant> = None;
         loop {
             self.wait_while(is_stalled)?;
             let writer = self.writer.lock();
             if is_stalled() {
                 continue;
             }
-            if !self.control.conflicts_with_jobs(wal_bytes) {
+
+            // A job may leave less space than the batch needs, until the files that it has replaced
+            // are deleted.
+            if self.control.conflicts_with_jobs(wal_bytes) {
+                last_conflict = Some(clock::now());
+            } else if last_conflict.is_none_or(|at| at.elapsed() > MAX_SPACE_WAIT)
+                || self.control.has_space_for_wal(wal_bytes)
+            {
                 return Ok(writer);
             }
 
@@ -525,7 +536,7 @@ impl Database for FjallDatabase {
                 batch.insert(&keyspace.inner, Bytes::from_static(SENTINEL), Bytes::new());
             }
         }
-        let mut wal_bytes = 0;
+        let mut wal_bytes = changes.len() * ITEM_HEADER_BYTES;
         for write in changes {
             wal_bytes += write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
             let keyspace = &shared.keyspaces[write.keyspace].inner;

@@ -578,13 +578,16 @@ fn a_commit_waits_for_a_job_that_needs_the_last_space() {
         let (sender, committed) = mpsc::channel();
         thread::scope(|scope| {
             scope.spawn(|| sender.send(write(db, "b", Some(b"1"))));
-            let early = committed.recv_timeout(Duration::from_millis(200));
+            let wait = || committed.recv_timeout(Duration::from_millis(200));
+            let during_job = wait();
             end_job();
-            assert!(early.is_err(), "the commit did not wait");
+            let after_job = wait();
+            set_disk_full(db, false);
+            assert!(during_job.is_err(), "the commit did not wait for the job");
+            assert!(after_job.is_err(), "the commit did not wait for space");
             let result = committed.recv_timeout(TIMEOUT).expect("the commit returns");
             result.expect("commit");
         });
-        set_disk_full(db, false);
     };
 
     // The job may belong to another database on the same file system.

@@ -26,7 +26,7 @@ const CLEAR: u8 = 4;
 const MAGIC: [u8; 4] = *b"FJL\x03";
 
 /// Length of an item's header, including the tag, in bytes.
-const ITEM_HEADER_BYTES: usize = 21;
+pub(crate) const ITEM_HEADER_BYTES: usize = 21;
 /// Minimum length of an item, including the tag, in bytes. That is the length of a clear.
 const MIN_ITEM_BYTES: u64 = 9;
 /// Exclusive upper bound for sequence numbers. fjall reserves the highest bit; excluding the next

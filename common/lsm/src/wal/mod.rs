@@ -49,6 +49,7 @@ use holdfast_common::env::data_dir;
 
 pub use self::ack_file::AckFile;
 use self::ack_file::AckFileContents;
+pub(crate) use self::batch::ITEM_HEADER_BYTES;
 pub use self::error::{OpenError, is_corruption};
 pub use self::manifest::{ManifestFile, list_files, verify_file};
 pub use self::marker::{MARKER_KEY, SequenceMarker};
