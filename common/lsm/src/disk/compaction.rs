@@ -27,7 +27,7 @@ use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use holdfast_common::env::clock;
 use lsm_tree::compaction::{Choice, CompactionStrategy};
 
-use super::database::{BackgroundSignals, FjallShared};
+use super::database::{BLOCK_BYTES, BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
 use super::level_locks::{LevelGuard, LevelLocks, SHAPE};
 use super::levels::{Compaction, LAST_LEVEL, URGENT_L0_SSTS};
@@ -42,10 +42,6 @@ const MIN_FREE_BYTES: u64 = 16 << 20;
 
 /// Bytes that a compaction writes between two checks of the free space.
 const CHECK_BYTES: usize = 1 << 20;
-
-/// Bytes that an SST takes for a row beside its key and its value, at most. That includes a pointer
-/// to a blob.
-const MAX_ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs
 /// during the delay, so it must stay short: commits stall if level 0 fills up meanwhile.
@@ -246,11 +242,10 @@ impl CompactionFilter for OptionalFilter {
             (Verdict::Keep, key.len())
         };
 
-        if !matches!(verdict, Verdict::Destroy) {
-            // The index may repeat the key.
-            let stored_bytes = bytes + key.len() + MAX_ROW_OVERHEAD_BYTES;
-            job.reservation.add_value(stored_bytes as u64);
-        }
+        // The index repeats one key of each block.
+        let block_bytes = BLOCK_BYTES as usize;
+        let index_bytes = key.len() * bytes.min(block_bytes) / block_bytes;
+        job.reservation.add_value((bytes + index_bytes) as u64);
         job.control.admit(&mut job.unchecked_bytes, bytes)?;
         Ok(verdict)
     }

@@ -64,7 +64,7 @@ pub(super) struct Reservation {
     bytes: u64,
     /// Size of the whole output at most, in bytes.
     max_output_bytes: u64,
-    /// Size of the values that a compaction has written so far at most, in bytes.
+    /// Size of the values that a compaction has written so far, in bytes before compression.
     value_bytes: AtomicU64,
     /// Without this, the job counts as having written nothing until it ends.
     writes: Option<ThreadWrites>,
