@@ -267,7 +267,7 @@ impl FjallShared {
     }
 
     /// Fails all current and future writes and ends the background threads.
-    fn fail(&self, cause: Option<Error>) {
+    pub(super) fn fail(&self, cause: Option<Error>) {
         self.signal(|signals| {
             if !mem::replace(&mut signals.has_failed, true) {
                 signals.cause = cause;
@@ -275,6 +275,11 @@ impl FjallShared {
             signals.rounds.clear();
             self.control.stop();
         });
+
+        // Nothing notices the end of a flush any more, and other databases must not wait for it.
+        for keyspace in &self.keyspaces {
+            keyspace.release_flush_space();
+        }
     }
 
     /// Blocks while `condition` holds. Fails if the database has failed or is being dropped.

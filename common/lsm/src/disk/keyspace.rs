@@ -122,7 +122,7 @@ impl Keyspace {
         )?);
         self.count_io(&old, &version);
         if version.sealed.is_none() {
-            *self.flush_space.lock() = None;
+            self.release_flush_space();
         }
         let mut current = self.current.write();
         current.version = version;
@@ -137,6 +137,10 @@ impl Keyspace {
     pub(super) fn seal(&self, space: Arc<Reservation>) -> Result<()> {
         *self.flush_space.lock() = Some(space);
         self.inner.rotate_memtable().map(drop)
+    }
+
+    pub(super) fn release_flush_space(&self) {
+        *self.flush_space.lock() = None;
     }
 
     pub(super) fn is_flushing(&self) -> bool {

@@ -610,6 +610,17 @@ fn a_commit_waits_for_a_job_that_needs_the_last_space() {
 }
 
 #[test]
+fn a_failed_database_reserves_no_space() {
+    let (_dir, db) = create(100);
+    let _flush_lock = fjall(&db).tree.get_flush_lock();
+    write(&db, "a", Some(&[1; 100])).expect("commit");
+    assert!(db.shared.control.reserved_bytes() > 0);
+
+    db.shared.fail(None);
+    assert_eq!(db.shared.control.reserved_bytes(), 0);
+}
+
+#[test]
 fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
     let (dir, db) = two_keyspaces();
     // A WAL file is rotated at 64 MB, so this fills more than two. Memtables are flushed because
