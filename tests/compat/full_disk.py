@@ -2,8 +2,8 @@
 
 Each round draws its setup from a seed: the number of servers, the sizes of keys and values, the
 reserve, the way of deleting, and whether a backup runs. No server may exit, no acknowledged write
-may be lost, and the cluster must become healthy without an operator. Needs root, loop devices and
-the Debian packages e2fsprogs and xfsprogs.
+may be lost, and the cluster must become healthy without an operator. One more round always removes
+replicas from a full store. Needs root, loop devices and the Debian packages e2fsprogs and xfsprogs.
 """
 
 import concurrent.futures
@@ -83,6 +83,10 @@ def add_arguments(parser):
 
 
 def run(_sandbox, options):
+    if options.first_seed is None:
+        with Sandbox("full_disk/removal") as sandbox:
+            remove_replicas_from_full_store(sandbox)
+
     first = random.randrange(1 << 30) if options.first_seed is None else options.first_seed
     for seed in range(first, first + options.rounds):
         setup = Setup.draw(random.Random(seed))
@@ -94,15 +98,15 @@ def run(_sandbox, options):
             run_round(sandbox, setup)
 
 
-def mount_disk(sandbox, setup, number):
+def mount_disk(sandbox, setup, number, size=DISK_BYTES):
     """Mounts the disk of a server, and returns its directory."""
     directory = sandbox.directory / f"disk{number}"
     directory.mkdir()
     if setup.file_system == "tmpfs":
-        command("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", directory)
+        command("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", directory)
     else:
         image = sandbox.directory / f"disk{number}.img"
-        command("truncate", "-s", DISK_BYTES, image)
+        command("truncate", "-s", size, image)
         command(f"mkfs.{setup.file_system}", "-q", image)
         command("mount", "-o", "loop", image, directory)
     sandbox.callback(command, "umount", "--lazy", directory)
@@ -174,9 +178,9 @@ def span(prefix):
     return {"key": prefix, "range_end": bytes([prefix[0] + 1])}
 
 
-def fill(client, records):
-    """Writes until puts are rejected. Returns the numbers of the acknowledged batches."""
-    batches, acknowledged = itertools.count(), []
+def fill(client, records, batches):
+    """Writes an iterator of batches until puts are rejected. Returns the acknowledged ones."""
+    acknowledged = []
 
     def write():
         for batch in batches:
@@ -224,13 +228,46 @@ def check_batches(client, records, batches):
         assert_equal(found, [(key, records.value(batch, n)) for n, key in enumerate(keys)])
 
 
-def run_round(sandbox, setup):
-    disks = [mount_disk(sandbox, setup, number) for number in range(1, setup.servers + 1)]
+def start_cluster(sandbox, setup):
     settings = {"MEMORY_BYTES": 1024 * MIB}
     if setup.small_reserve:
         settings.update(DISK_RESERVE_BYTES=DISK_BYTES // 50, MEMTABLE_BYTES=2 * MIB)
     environment = {f"HOLDFAST_SERVER_{name}": str(value) for name, value in settings.items()}
-    cluster = Holdfast(sandbox, setup.servers, environment=environment)
+    return Holdfast(sandbox, setup.servers, environment=environment)
+
+
+def remove_replicas_from_full_store(sandbox):
+    """The tombstones of two replicas with long keys need far more space than the store has left."""
+    setup = Setup(3, 506, 55, "tmpfs", True, False, "range", deleted_prefixes=0, uneven=False)
+    *_, disk = [mount_disk(sandbox, setup, number, 2 * DISK_BYTES) for number in (1, 2, 3)]
+    cluster = start_cluster(sandbox, setup)
+    client, records = Client(cluster), Records(setup)
+    batches = fill(client, records, iter(range(600_000 // records.per_batch)))
+    cluster.split("c")
+    wait_for("the last store", lambda: cluster.has_caught_up(cluster.stores[-1]))
+
+    # A draining store loses its replicas first when there are too many.
+    cluster.cli("store", "drain", cluster.stores[-1].name)
+    command("fallocate", "-l", shutil.disk_usage(disk).free - 40 * MIB, disk / "filler")
+    free = []
+    with Loops() as loops:
+        loops.repeat(lambda: free.append(shutil.disk_usage(disk).free // MIB), 0.01)
+        cluster.cli("config", "set", "replication_factor=1")
+
+        def has_freed_space():
+            cluster.check_processes()
+            return shutil.disk_usage(disk).free > 300 * MIB
+
+        wait_for("the space of the replicas", has_freed_space, TIMEOUT)
+
+    log(f"removed the replicas; at least {min(free)} MiB were free")
+    assert min(free) > 0, "the store filled its disk"
+    check_batches(client, records, batches[::10])
+
+
+def run_round(sandbox, setup):
+    disks = [mount_disk(sandbox, setup, number) for number in range(1, setup.servers + 1)]
+    cluster = start_cluster(sandbox, setup)
     client, records = Client(cluster), Records(setup)
 
     def free_mib():
@@ -242,7 +279,7 @@ def run_round(sandbox, setup):
 
         loops.repeat(lambda: log(f"free MiB: {free_mib()}"), 15)
 
-        batches = fill(client, records)
+        batches = fill(client, records, itertools.count())
         log(f"full after {len(batches) * records.per_batch} keys; free MiB: {free_mib()}")
 
         # A continuous backup holds the history from its last increment on.
