@@ -248,7 +248,14 @@ def remove_replicas_from_full_store(sandbox):
 
     # A draining store loses its replicas first when there are too many.
     cluster.cli("store", "drain", cluster.stores[-1].name)
-    command("fallocate", "-l", shutil.disk_usage(disk).free - 40 * MIB, disk / "filler")
+
+    # Compactions may still free space, so take that too.
+    for number in itertools.count():
+        if (excess := shutil.disk_usage(disk).free - 40 * MIB) <= 0:
+            break
+        command("fallocate", "-l", excess, disk / f"filler{number}")
+        time.sleep(5)
+
     free = []
     with Loops() as loops:
         loops.repeat(lambda: free.append(shutil.disk_usage(disk).free // MIB), 0.01)
