@@ -259,6 +259,7 @@ pub trait Snapshot: Send + Sync {
 /// SSTs that are being written for ingestion. Dropping it discards them.
 pub trait Ingestion {
     /// Appends a value, or a tombstone for `None`. Panics unless keys are strictly ascending.
+    /// Fails if the disk is about to fill up, which leaves the database usable.
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()>;
 
     /// Waits for a running step of reclamation, and keeps others from starting. A caller that
@@ -267,7 +268,7 @@ pub trait Ingestion {
     fn prepare(&mut self) {}
 
     /// Makes all commits durable, then adds the SSTs atomically and durably. Commits wait
-    /// meanwhile.
+    /// meanwhile. Like `write`, it fails harmlessly if the memtable does not fit on the disk.
     fn finish(self: Box<Self>) -> Result<()>;
 }
 

@@ -27,6 +27,16 @@ pub use self::interface::{
     ScannedKey, Snapshot, Stats, WalFile,
 };
 
+/// Returns true if an operation failed because the disk is full, or would have filled it.
+pub fn is_out_of_space(error: &fjall::Error) -> bool {
+    match error {
+        fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => {
+            disk::is_disk_full(error)
+        }
+        _ => false,
+    }
+}
+
 /// Opens or creates the database in `dir`. Blocks while the WAL is replayed and flushed.
 ///
 /// # Errors

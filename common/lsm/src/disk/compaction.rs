@@ -182,8 +182,11 @@ pub(super) enum Outcome {
 }
 
 pub(super) fn is_out_of_space(error: &LsmError) -> bool {
-    let kinds = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded];
-    matches!(error, LsmError::Io(error) if kinds.contains(&error.kind()))
+    matches!(error, LsmError::Io(error) if is_disk_full(error))
+}
+
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+    [ErrorKind::StorageFull, ErrorKind::QuotaExceeded].contains(&error.kind())
 }
 
 // lsm-tree creates and calls a filter on the compacting thread, but passes it no context.

@@ -604,6 +604,7 @@ impl Database for FjallDatabase {
             ssts,
             job,
             rewriting: None,
+            unchecked_bytes: 0,
         }))
     }
 
@@ -696,6 +697,8 @@ struct FjallIngestion<'a> {
     ssts: AnyIngestion<'a>,
     job: IngestionJob<'a>,
     rewriting: Option<MutexGuard<'a, ()>>,
+    /// Bytes since the last check of the free space.
+    unchecked_bytes: usize,
 }
 
 struct IngestionJob<'a> {
@@ -716,6 +719,10 @@ impl Drop for IngestionJob<'_> {
 
 impl Ingestion for FjallIngestion<'_> {
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
+        let bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
+        let control = &self.job.shared.control;
+        control.admit(&mut self.unchecked_bytes, bytes)?;
+
         // The key is copied: the SST's index keeps it, and a slice would keep its whole buffer.
         match value {
             Some(value) => self.ssts.write(key, value)?,
@@ -736,6 +743,7 @@ impl Ingestion for FjallIngestion<'_> {
             ssts,
             mut job,
             rewriting: _rewriting,
+            ..
         } = *self;
         let shared = job.shared;
         let mut writer = shared.admit(0)?;

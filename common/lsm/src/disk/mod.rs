@@ -21,6 +21,7 @@ mod tests;
 mod version;
 pub(crate) mod wal_files;
 
+pub(crate) use self::compaction::is_disk_full;
 pub(crate) use self::database::FjallDatabase;
 pub use self::keyspace::STALL_RUNS;
 pub(crate) use self::reservation::Reservations;

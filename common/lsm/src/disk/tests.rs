@@ -610,6 +610,23 @@ fn a_commit_waits_for_a_job_that_needs_the_last_space() {
 }
 
 #[test]
+fn an_ingestion_is_aborted_before_it_fills_the_disk() {
+    let (_dir, db) = create(LARGE);
+    let ingest = || {
+        let mut ingestion = db.ingest(0)?;
+        ingestion.write(b"a", Some(vec![1; 2 * MIB].into()))?;
+        ingestion.finish()
+    };
+
+    set_disk_full(&db, true);
+    assert!(is_out_of_space(&ingest().expect_err("the disk is full")));
+    assert_eq!(db.get(0, b"a").expect("read"), None);
+
+    set_disk_full(&db, false);
+    ingest().expect("the database has not failed");
+}
+
+#[test]
 fn a_failed_database_reserves_no_space() {
     let (_dir, db) = create(100);
     let _flush_lock = fjall(&db).tree.get_flush_lock();

@@ -21,7 +21,7 @@
 //! they need. The reader keeps one block in memory at a time.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Seek};
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
@@ -164,7 +164,13 @@ pub struct SnapshotReader {
 impl SnapshotReader {
     /// Opens the file and reads its header.
     pub fn open(path: &Path) -> Result<(SnapshotHeader, Self), Error> {
-        let file = BufReader::with_capacity(256 << 10, File::open(path)?);
+        Self::from_start(File::open(path)?)
+    }
+
+    /// Like [`open`](Self::open), but rewinds a file that is already open.
+    pub(super) fn from_start(mut file: File) -> Result<(SnapshotHeader, Self), Error> {
+        file.rewind()?;
+        let file = BufReader::with_capacity(256 << 10, file);
         let block = codec::Reader::new(Bytes::new(), CONTEXT);
         let seen = SnapshotTotals::default();
         let last_key = Bytes::new();

@@ -15,6 +15,7 @@
 //! The *range row* holds a replica's descriptor and applied index. The *outcome rows* hold the
 //! results of recent writes, from which retries are answered.
 
+use std::fs::File;
 use std::path::Path;
 use std::{io, iter};
 
@@ -48,8 +49,15 @@ pub(crate) async fn install(
     path: &Path,
     old_span: Option<Span>,
 ) -> io::Result<()> {
+    // The file stays open, because it is deleted if the replica stops. The installation must then
+    // still finish, or the merged sources below would stay locked.
     let owned_path = path.to_owned();
-    let (header, rows) = blocking::run(move || SnapshotReader::open(&owned_path)).await??;
+    let file = blocking::run(move || File::open(owned_path)).await??;
+    let read = || {
+        let file = file.try_clone();
+        blocking::run(move || SnapshotReader::from_start(file?))
+    };
+    let (header, _) = read().await??;
     check_header(&header, identity, meta)?;
     host.supported_versions()
         .check_stored(header.row.version)
@@ -72,8 +80,13 @@ pub(crate) async fn install(
     // The snapshot has no history below its sender's GC revision. Raise this store's GC revision
     // first, so that older reads fail instead of returning wrong results from the new rows.
     engine.advance_gc_revision(header.gc_revision).await?;
-    let replacement = build_replacement(identity, header, rows, old_span, &merged_sources);
-    engine.ingest(replacement).await?;
+    let replacement = || async {
+        let (header, rows) = read().await??;
+        let old_span = old_span.clone();
+        let request = build_replacement(identity, header, rows, old_span, &merged_sources);
+        Ok(request)
+    };
+    engine.ingest_with_retries(replacement).await?;
     failpoint::reached(CrashPoint::SnapshotInstalled);
     for (range, _) in merged_sources {
         host.after_merge(range);
@@ -82,7 +95,11 @@ pub(crate) async fn install(
     // The file is no longer needed. If removal fails or the store crashes first, the next startup
     // removes it.
     let staged = path.to_owned();
-    if let Err(error) = blocking::run(move || std::fs::remove_file(staged)).await? {
+    let remove = move || {
+        drop(file);
+        std::fs::remove_file(staged)
+    };
+    if let Err(error) = blocking::run(remove).await? {
         tracing::warn!(%error, path = %path.display(), "failed to remove the installed snapshot \
             file");
     }

@@ -523,7 +523,11 @@ impl RangeStateMachine {
         let row = self.encode_range_row(log_id)?;
         let mut intervals = vec![keys::range_row_interval(self.identity.range)];
         intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&child.descriptor.span)));
-        let rows = Box::new(std::iter::once(Ok((key, row))));
+        let request = || {
+            let rows = Box::new(std::iter::once(Ok((key.clone(), row.clone()))));
+            let intervals = intervals.clone();
+            std::future::ready(Ok(IngestRequest { intervals, rows }))
+        };
 
         // The tombstones for those rows need disk space.
         let (engine, span) = (self.engine.clone(), child.descriptor.span.clone());
@@ -534,9 +538,7 @@ impl RangeStateMachine {
                 None => self.host.wait_for_disk_space().await?,
             }
         };
-        self.engine
-            .ingest(IngestRequest { intervals, rows })
-            .await?;
+        self.engine.ingest_with_retries(request).await?;
         self.publish(log_id);
         self.host.descriptor_changed(self.identity.range);
         Ok(())

@@ -9,6 +9,7 @@ use crate::storage::corruption::Corruption;
 
 /// A failed engine operation. Every variant except [`Error::Closed`] is fatal: writes may or may
 /// not be on disk, and only a restart that recovers from the disk and the Raft log resolves that.
+/// The exception is an ingestion that runs out of space, which changes nothing.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// The database failed.
@@ -31,6 +32,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns true if the operation did not fit on the disk.
+    pub(super) fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Database(error) if holdfast_lsm::is_out_of_space(error))
+    }
+
     /// Returns true if the error indicates on-disk corruption.
     pub fn is_corruption(&self) -> bool {
         match self {

@@ -10,20 +10,26 @@
 //! 4. Delete the value rows without an owner, and the intent. After a crash, the next start does
 //!    so.
 //!
+//! If the disk runs out of space before step 3, step 4 undoes step 2, and the ingestion can be
+//! repeated.
+//!
 //! A *value row* holds a large value, and is in a keyspace (an LSM tree) of its own. Its *owner* is
 //! the record or *undo row* (an old version of a record) that refers to it. The *intent* is a row
 //! that marks where values may lack an owner. See `docs/internals/storage.md`.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
+use std::io;
 use std::iter::Peekable;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_common::env::blocking;
+use holdfast_common::env::{blocking, clock};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Span;
+use holdfast_lsm::ReclaimMode;
 use tokio::sync::oneshot;
 
 use super::committer::CommitterRequest;
@@ -40,6 +46,9 @@ const MAX_DELETE_BATCH_BYTES: usize = 1 << 20;
 
 /// Bytes that a tombstone takes in an SST and its filter, apart from its key.
 const TOMBSTONE_OVERHEAD_BYTES: usize = 8;
+
+/// Delays before the retries of an ingestion that has run out of space, in seconds.
+const RETRY_DELAY_SECONDS: [u64; 6] = [1, 2, 4, 8, 16, 32];
 
 /// Rows that replace the entire contents of some intervals.
 ///
@@ -84,15 +93,53 @@ pub(super) async fn run(engine: &Engine, request: IngestRequest) -> Result<(), E
 
         // If the intervals had no value rows before, step 4 need not look for any without an owner.
         let is_replacing = values.iter().any(|it| snapshot.keys(it).next().is_some());
-        let view = write(&engine, snapshot, request)?;
-        values
-            .iter()
-            .try_for_each(|values| finish_intent(&engine, is_replacing.then_some(&view), values))
+        let finish = |view: Option<EngineSnapshot>| {
+            let mut values = values.iter();
+            values.try_for_each(|values| finish_intent(&engine, view.as_ref(), values))
+        };
+        match write(&engine, snapshot, request) {
+            Ok(view) => finish(is_replacing.then_some(view)),
+            Err(error) if error.is_out_of_space() => {
+                // Make room for the tombstones. The unused SSTs stay while another job is running.
+                engine.0.shared.db.release_old_files()?;
+                finish(Some(EngineSnapshot::new(&engine.0.shared)))?;
+                Err(error)
+            }
+            Err(error) => Err(error),
+        }
     });
     result.await.unwrap_or(Err(Error::Closed))
 }
 
 impl Engine {
+    /// Like [`ingest`](Self::ingest), but retries for about a minute if the disk runs out of space.
+    /// `request` is called for each attempt.
+    ///
+    /// The caller's reservation in the disk budget holds back other writes, but not compactions. A
+    /// compaction may therefore take the space for a while.
+    pub(crate) async fn ingest_with_retries<F>(&self, request: impl Fn() -> F) -> io::Result<()>
+    where
+        F: Future<Output = io::Result<IngestRequest>>,
+    {
+        for seconds in RETRY_DELAY_SECONDS {
+            let attempt = request().await?;
+            match self.ingest(attempt).await {
+                Err(error) if error.is_out_of_space() => {
+                    tracing::warn!(
+                        seconds,
+                        "an ingestion ran out of disk space; retrying later"
+                    );
+                    // Free the values of the undone attempt meanwhile.
+                    let _round = self.0.shared.db.reclaim(ReclaimMode::LowSpace);
+                    clock::sleep(Duration::from_secs(seconds)).await;
+                }
+                result => return Ok(result?),
+            }
+        }
+        let attempt = request().await?;
+        Ok(self.ingest(attempt).await?)
+    }
+
     /// Returns an upper bound for the bytes of the tombstones that an ingestion writes to replace
     /// the rows of `span`. Blocks while it reads their keys.
     pub(crate) fn tombstone_bytes(&self, span: &Span) -> Result<u64, Error> {

@@ -82,6 +82,35 @@ async fn restart_deletes_the_value_rows_of_an_interrupted_ingestion() {
 }
 
 #[tokio::test]
+async fn ingestion_that_runs_out_of_space_is_undone_and_repeated() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir);
+    let new = large_rows("a", 2);
+    let attempts = parking_lot::Mutex::new(Vec::new());
+    let request = || async {
+        let found = value_keys(&engine).await;
+        let mut attempts = attempts.lock();
+        attempts.push(found);
+        if attempts.len() > 1 {
+            return Ok(replace_all(new.clone().into_iter().map(Ok)));
+        }
+
+        // The first attempt fails after it has added the value row, but not the owner.
+        let (db, [_, (key, value)]) = (engine.0.shared.db.clone(), new.clone());
+        Ok(replace_all(std::iter::once_with(move || {
+            let mut ingestion = db.ingest(VALUES)?;
+            ingestion.write(&key, Some(value))?;
+            ingestion.finish()?;
+            Err(fjall::Error::Io(std::io::ErrorKind::StorageFull.into()).into())
+        })))
+    };
+    engine.ingest_with_retries(request).await.unwrap();
+
+    assert_eq!(*attempts.lock(), [Vec::<Bytes>::new(), Vec::new()]);
+    assert_eq!(value_keys(&engine).await, [new[1].0.clone()]);
+}
+
+#[tokio::test]
 async fn ingestion_keeps_the_values_that_the_history_owns() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
