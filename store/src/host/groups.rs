@@ -195,7 +195,7 @@ impl Host {
         overlap_error(other, &header.row.span)
     }
 
-    /// Sets aside the disk space to install the snapshot of `span` in `file`: its own size, and a
+    /// Sets aside the disk space to install the snapshot of `span` in `file`: its rows, and a
     /// tombstone for each row that it replaces. Blocks.
     fn reserve_install_space(
         &self,
@@ -210,9 +210,9 @@ impl Host {
         let tombstone_bytes = engine.tombstone_bytes(&replaced);
         let tombstone_bytes = tombstone_bytes.map_err(|error| error.to_string())?;
         let file_bytes = file.metadata().map_err(|error| error.to_string())?.len();
+        let row_bytes = snapshot::installed_bytes(file).map_err(|error| error.to_string())?;
 
-        // The SSTs also have indexes and filters, which the file lacks.
-        let bytes = file_bytes + file_bytes / 8 + tombstone_bytes;
+        let bytes = row_bytes + tombstone_bytes;
         engine.disk_budget().try_reserve(bytes).ok_or_else(|| {
             self.ctx.disk.record_refusal(replica, file_bytes, bytes);
             NO_SPACE.to_owned()

@@ -309,6 +309,25 @@ pub fn verify(path: &Path) -> Result<(SnapshotHeader, SnapshotTotals), Error> {
     Ok((header, reader.seen))
 }
 
+/// Estimates the disk space that the rows take once they are installed, in bytes. Reads the whole
+/// file, and performs blocking I/O.
+pub(crate) fn installed_bytes(path: &Path) -> Result<u64, Error> {
+    // Long keys take more space than in the file. An SST's index repeats one key of each block, and
+    // a value row has its key both in an SST and in a blob file.
+    let mut repeated_bytes = 0;
+    for row in SnapshotReader::open(path)?.1 {
+        let (key, value) = row?;
+        let is_blob = key.first() == Some(&VALUE);
+        let in_block = key.len() + if is_blob { 0 } else { value.len() };
+        let in_index = key.len() * in_block.min(BLOCK_BYTES) / BLOCK_BYTES;
+        repeated_bytes += (in_index + if is_blob { key.len() } else { 0 }) as u64;
+    }
+
+    // Each row also has a header and an entry in a filter.
+    let file_bytes = path.metadata()?.len();
+    Ok(file_bytes + file_bytes / 8 + repeated_bytes)
+}
+
 fn corrupt(reason: impl Into<String>) -> Error {
     Corruption::new(CONTEXT, reason.into()).into()
 }
@@ -335,6 +354,7 @@ mod tests {
     use super::*;
     use crate::fsm::range_row::RangeRow;
     use crate::fsm::state::MergeState;
+    use crate::storage::engine::{Engine, IngestRequest, Options};
     use crate::storage::keys;
 
     fn range_row() -> RangeRow {
@@ -379,6 +399,38 @@ mod tests {
             row: range_row(),
         };
         crate::tests::write_snapshot(encode(&header, rows.into_iter().map(Ok)), path)
+    }
+
+    #[tokio::test]
+    async fn installed_size_of_long_keys_is_not_underestimated() {
+        let noise = |seed: u64| {
+            let words = (0..256_u64).map(|word| xxh3_64_with_seed(&word.to_le_bytes(), seed));
+            Vec::from_iter(words.flat_map(u64::to_le_bytes))
+        };
+        let row = |seed| {
+            (
+                keys::value_row(&noise(seed), Revision(1)),
+                noise(!seed).into(),
+            )
+        };
+        let mut rows: Vec<SnapshotRow> = (0..500).map(row).collect();
+        rows.sort();
+        let dirs = [(); 2].map(|()| TempDir::new().unwrap());
+        let path = dirs[0].path().join("snapshot");
+        write_rows(&path, rows.clone());
+
+        let engine = Engine::open(dirs[1].path(), Options::default()).unwrap();
+        let request = IngestRequest {
+            intervals: vec![keys::value_rows(&Span::everything())],
+            rows: Box::new(rows.into_iter().map(Ok)),
+        };
+        engine.ingest(request).await.unwrap();
+
+        let (actual, estimate) = (engine.stats().bytes, installed_bytes(&path).unwrap());
+        assert!(
+            (actual..actual / 4 * 5).contains(&estimate),
+            "{estimate} for {actual}"
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod install;
 
 pub use builder::RangeSnapshotBuilder;
 pub(crate) use builder::take;
+pub(crate) use format::installed_bytes;
 pub use format::{
     Error, SnapshotHeader, SnapshotReader, SnapshotRow, SnapshotTotals, encode, encode_block,
     read_header, verify,
