@@ -27,10 +27,11 @@ use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use holdfast_common::env::clock;
 use lsm_tree::compaction::{Choice, CompactionStrategy};
 
-use super::database::{BLOCK_BYTES, BackgroundSignals, FjallShared};
+use super::database::{BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
 use super::level_locks::{LevelGuard, LevelLocks, SHAPE};
 use super::levels::{Compaction, LAST_LEVEL, URGENT_L0_SSTS};
+use super::output::{self, CHECK_BYTES, Output};
 use super::reached;
 use super::reclaim::Relocation;
 use super::reservation::{Reservation, Reservations};
@@ -39,9 +40,6 @@ use crate::KeyspaceKind;
 
 /// Disk space that flushes and compactions leave for the WAL, in bytes.
 const MIN_FREE_BYTES: u64 = 16 << 20;
-
-/// Bytes that a compaction writes between two checks of the free space.
-const CHECK_BYTES: usize = 1 << 20;
 
 /// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs
 /// during the delay, so it must stay short: commits stall if level 0 fills up meanwhile.
@@ -76,22 +74,27 @@ impl CompactionControl {
         self.is_stopped.load(Ordering::Relaxed)
     }
 
-    /// Adds `bytes` of a job's output to `unchecked`, the bytes since the last check of the free
-    /// space. Fails if the job must be aborted, because the disk is full or the database is
-    /// closing.
-    pub(super) fn admit(&self, unchecked: &mut usize, bytes: usize) -> io::Result<()> {
+    /// Fails if the database is closing.
+    pub(super) fn check_open(&self) -> io::Result<()> {
         if self.is_stopped() {
             return Err(io::Error::new(
                 ErrorKind::Interrupted,
                 "the database is closing",
             ));
         }
-        *unchecked += bytes;
-        if *unchecked >= CHECK_BYTES {
-            *unchecked = 0;
-            if !self.has_space(0) {
-                return Err(ErrorKind::StorageFull.into());
-            }
+        Ok(())
+    }
+
+    /// Adds a row of `bytes` to a job's output. Fails if the job must be aborted, because the disk
+    /// is full or the database is closing.
+    pub(super) fn admit(&self, output: &mut Output, key: &[u8], bytes: usize) -> io::Result<()> {
+        self.check_open()?;
+
+        // The index may use half of `MIN_FREE_BYTES`.
+        if let Some(index_bytes) = output.add(key.len(), bytes)
+            && !self.has_space(index_bytes.saturating_sub(MIN_FREE_BYTES / 2))
+        {
+            return Err(ErrorKind::StorageFull.into());
         }
         Ok(())
     }
@@ -221,7 +224,7 @@ struct JobFilter {
     kind: KeyspaceKind,
     /// The values to move out of blob files whose space is being reclaimed.
     relocation: Option<Relocation>,
-    unchecked_bytes: usize,
+    output: Output,
 }
 
 impl CompactionFilter for OptionalFilter {
@@ -245,11 +248,9 @@ impl CompactionFilter for OptionalFilter {
             (Verdict::Keep, key.len())
         };
 
-        // The index repeats one key of each block.
-        let block_bytes = BLOCK_BYTES as usize;
-        let index_bytes = key.len() * bytes.min(block_bytes) / block_bytes;
-        job.reservation.add_value((bytes + index_bytes) as u64);
-        job.control.admit(&mut job.unchecked_bytes, bytes)?;
+        let index_bytes = output::index_bytes(key.len(), bytes);
+        job.reservation.add_value(bytes as u64 + index_bytes);
+        job.control.admit(&mut job.output, key, bytes)?;
         Ok(verdict)
     }
 
@@ -398,7 +399,7 @@ pub(super) fn compact(
         locks: Arc::clone(&keyspace.locks),
         kind: keyspace.kind.clone(),
         relocation,
-        unchecked_bytes: 0,
+        output: Output::new(shape.sst_bytes()),
     }));
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.
     let result = tree.compact(strategy, SeqNo::MAX);

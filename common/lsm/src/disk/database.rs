@@ -39,6 +39,7 @@ use tokio::sync::oneshot;
 
 use super::compaction::{self, CompactionControl};
 use super::keyspace::Keyspace;
+use super::output::{self, Output};
 use super::reservation::Reservations;
 use super::{SENTINEL, reached, reclaim, wal_files};
 use crate::wal::{ITEM_HEADER_BYTES, MARKER_KEY};
@@ -401,7 +402,18 @@ impl FjallShared {
             garbage.extend(values.filter(|row| is_garbage(&row.key().user_key)));
         }
         let garbage_bytes: usize = garbage.iter().map(|row| row.value().len()).sum();
-        let bytes = active.size() - garbage_bytes as u64;
+        let mut bytes = active.size() - garbage_bytes as u64;
+
+        // The index and the blob file repeat keys, so long ones make the output larger than the
+        // memtable. Scan it only if that matters.
+        let has_blobs = matches!(keyspace.kind, KeyspaceKind::Blobs);
+        if !self.control.has_space(2 * bytes) {
+            for row in &active.items {
+                let key_bytes = row.key().user_key.len();
+                bytes += output::index_bytes(key_bytes, key_bytes + row.value().len());
+                bytes += if has_blobs { key_bytes as u64 } else { 0 };
+            }
+        }
         let Some(space) = self.control.reserve_flush(bytes, frees_wal) else {
             return Ok(false);
         };
@@ -604,7 +616,7 @@ impl Database for FjallDatabase {
             ssts,
             job,
             rewriting: None,
-            unchecked_bytes: 0,
+            output: Output::default(),
         }))
     }
 
@@ -697,8 +709,7 @@ struct FjallIngestion<'a> {
     ssts: AnyIngestion<'a>,
     job: IngestionJob<'a>,
     rewriting: Option<MutexGuard<'a, ()>>,
-    /// Bytes since the last check of the free space.
-    unchecked_bytes: usize,
+    output: Output,
 }
 
 struct IngestionJob<'a> {
@@ -721,7 +732,7 @@ impl Ingestion for FjallIngestion<'_> {
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
         let bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
         let control = &self.job.shared.control;
-        control.admit(&mut self.unchecked_bytes, bytes)?;
+        control.admit(&mut self.output, key, bytes)?;
 
         // The key is copied: the SST's index keeps it, and a slice would keep its whole buffer.
         match value {

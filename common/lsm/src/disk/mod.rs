@@ -13,6 +13,7 @@ mod index;
 mod keyspace;
 mod level_locks;
 mod levels;
+mod output;
 mod reclaim;
 mod reservation;
 mod scan;

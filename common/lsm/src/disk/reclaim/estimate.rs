@@ -121,7 +121,7 @@ impl Estimator {
             for sst in run.ssts.iter() {
                 // Writes nothing. It only aborts the estimate if the database is closing or the
                 // disk is full.
-                control.admit(&mut 0, 0)?;
+                control.check_open()?;
 
                 // Sample a new SST. Look up the samples of a known one again only if the files have
                 // changed since the last time.

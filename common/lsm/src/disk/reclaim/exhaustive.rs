@@ -135,7 +135,7 @@ impl Round<'_> {
         let mut last_key = None;
         for entry in sst.scan()? {
             // This writes nothing. The call only aborts the scan if the database is closing.
-            self.shared.control.admit(&mut 0, 0)?;
+            self.shared.control.check_open()?;
             let entry = entry?;
             let key = &entry.key.user_key;
             while next_newer.as_ref().is_some_and(|it| it.key.user_key < *key) {

@@ -19,6 +19,7 @@ use crate::disk::compaction::{CompactionControl, is_out_of_space};
 use crate::disk::database::FjallShared;
 use crate::disk::keyspace::{Keyspace, STALL_SSTS};
 use crate::disk::level_locks::SHAPE;
+use crate::disk::output::Output;
 use crate::disk::reached;
 use crate::file::{SST_DIR, remove_if_exists};
 
@@ -104,7 +105,7 @@ fn write_live_rows(
 
     // Both merges yield the newest entry of each key first.
     let mut last_key = None;
-    let mut unchecked_bytes = 0;
+    let mut output = Output::new(keyspace.version().shape.sst_bytes());
     let mut is_empty = true;
     for entry in Merger::new(inside) {
         let entry = entry?;
@@ -126,7 +127,7 @@ fn write_live_rows(
             None => !entry.is_tombstone(),
         };
         if is_live && (entry.is_tombstone() || !keyspace.kind.is_garbage(key)) {
-            control.admit(&mut unchecked_bytes, key.len() + entry.value.len())?;
+            control.admit(&mut output, key, key.len() + entry.value.len())?;
             writer.write(entry)?;
             reached("copying-rows");
             is_empty = false;
