@@ -107,7 +107,9 @@ def mount_disk(sandbox, setup, number, size=DISK_BYTES):
     else:
         image = sandbox.directory / f"disk{number}.img"
         command("truncate", "-s", size, image)
-        command(f"mkfs.{setup.file_system}", "-q", image)
+        # The servers run as root, and could use the blocks that ext4 otherwise reserves for it.
+        flags = ["-m", "0"] if setup.file_system == "ext4" else []
+        command(f"mkfs.{setup.file_system}", "-q", *flags, image)
         command("mount", "-o", "loop", image, directory)
     sandbox.callback(command, "umount", "--lazy", directory)
 
