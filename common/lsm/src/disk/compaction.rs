@@ -27,7 +27,7 @@ use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use holdfast_common::env::clock;
 use lsm_tree::compaction::{Choice, CompactionStrategy};
 
-use super::database::{BackgroundSignals, FjallShared};
+use super::database::{BLOCK_BYTES, BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
 use super::level_locks::{LevelGuard, LevelLocks, SHAPE};
 use super::levels::{Compaction, LAST_LEVEL, URGENT_L0_SSTS};
@@ -40,6 +40,9 @@ use crate::KeyspaceKind;
 
 /// Disk space that flushes and compactions leave for the WAL, in bytes.
 const MIN_FREE_BYTES: u64 = 16 << 20;
+
+/// Length of the longest keys that the estimate of an index allows for, in bytes.
+const MAX_INDEXED_KEY_BYTES: u64 = 4 << 10;
 
 /// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs
 /// during the delay, so it must stay short: commits stall if level 0 fills up meanwhile.
@@ -117,13 +120,9 @@ impl CompactionControl {
         tombstone_bytes: u64,
         max_output_bytes: u64,
     ) -> Option<Arc<Reservation>> {
-        // So few tombstones need no space. A compaction writes as much between two checks of the
-        // free space anyway.
-        if tombstone_bytes < CHECK_BYTES as u64 {
-            return Some(Arc::new(Reservation::flush(&self.dir, 0)));
-        }
-        let reservation = Reservation::compaction(&self.dir, tombstone_bytes, max_output_bytes);
-        let fits = |reserved| self.leaves_free(reserved, self.min_free());
+        let bytes = unless_negligible(tombstone_bytes);
+        let reservation = Reservation::compaction(&self.dir, bytes, max_output_bytes);
+        let fits = |reserved| bytes == 0 || self.leaves_free(reserved, self.min_free());
         self.reservations.add(reservation, fits)
     }
 
@@ -165,6 +164,12 @@ impl CompactionControl {
     fn min_free(&self) -> u64 {
         self.min_free_bytes.load(Ordering::Relaxed)
     }
+}
+
+/// Returns 0 for so few bytes that they need no reservation. A compaction writes as much between
+/// two checks of the free space anyway.
+fn unless_negligible(bytes: u64) -> u64 {
+    if bytes < CHECK_BYTES as u64 { 0 } else { bytes }
 }
 
 /// Returns the strategy for fjall's own worker, which in effect never compacts. It would compact
@@ -250,7 +255,17 @@ impl CompactionFilter for OptionalFilter {
 
         let index_bytes = output::index_bytes(key.len(), bytes);
         job.reservation.add_value(bytes as u64 + index_bytes);
-        job.control.admit(&mut job.output, key, bytes)?;
+
+        // The filter may not be called again before the index is written, if only tombstones
+        // follow. So other work must leave room for it.
+        job.control.check_open()?;
+        if let Some(index_bytes) = job.output.add(key.len(), bytes) {
+            job.reservation
+                .set_index_bytes(unless_negligible(index_bytes));
+            if !job.control.has_space(0) {
+                return Err(io::Error::from(ErrorKind::StorageFull).into());
+            }
+        }
         Ok(verdict)
     }
 
@@ -336,12 +351,12 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
     Ok(outcome)
 }
 
-/// Asks `strategy` for its input, and returns the bytes of that and of the tombstones in it.
-/// Returns `None` if the output has too few tombstones to matter.
+/// Asks `strategy` for its input, and returns the most bytes of the output and of the tombstones in
+/// it. Returns `None` if it has too few tombstones to matter.
 ///
-/// An estimate would not do. lsm-tree merges all SSTs that lie within the keys of one in the next
+/// An average would not do. lsm-tree merges all SSTs that lie within the keys of one in the next
 /// level, so even a partial compaction can read the tombstones of a whole deleted range.
-pub(super) fn measure_input(
+pub(super) fn estimate_output(
     keyspace: &Keyspace,
     strategy: &dyn CompactionStrategy,
 ) -> Option<(u64, u64)> {
@@ -365,7 +380,18 @@ pub(super) fn measure_input(
             .cloned(),
     );
     let keeps_tombstones = usize::from(input.dest_level) < LAST_LEVEL;
-    keeps_tombstones.then(|| (file_bytes(&ssts), tombstone_bytes(&ssts)))
+
+    // The output has a partitioned index, which repeats keys once more than that of level 0.
+    let with_index = |bytes: u64| {
+        let rows: u64 = ssts.iter().map(|sst| sst.metadata.item_count).sum();
+        let key_bytes = (file_bytes(&ssts) / rows.max(1)).min(MAX_INDEXED_KEY_BYTES);
+        bytes + bytes * key_bytes / u64::from(BLOCK_BYTES)
+    };
+    keeps_tombstones.then(|| {
+        [file_bytes(&ssts), tombstone_bytes(&ssts)]
+            .map(with_index)
+            .into()
+    })
 }
 
 /// Runs a compaction whose levels the caller has locked.
@@ -383,9 +409,10 @@ pub(super) fn compact(
     let strategy = shape.strategy(compaction);
     let before = keyspace.version().id;
 
-    // The output is no larger than the input, except for the values that move to new blob files.
-    let (input_bytes, tombstone_bytes) = measure_input(keyspace, &*strategy).unwrap_or_default();
-    let max_output_bytes = relocation.as_ref().map_or(input_bytes, |_| u64::MAX);
+    // Values that move to new blob files add to the output.
+    let (output_bytes, tombstone_bytes) =
+        estimate_output(keyspace, &*strategy).unwrap_or((u64::MAX, 0));
+    let max_output_bytes = relocation.as_ref().map_or(output_bytes, |_| u64::MAX);
     let control = Arc::clone(&shared.control);
     let Some(reservation) = control.reserve_compaction(tombstone_bytes, max_output_bytes) else {
         return Ok(Outcome::NoSpace);

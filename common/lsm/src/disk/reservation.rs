@@ -1,4 +1,5 @@
-//! Disk space for output that cannot be aborted: that of a flush, and a compaction's tombstones.
+//! Disk space for output that cannot be aborted: a flush, a compaction's tombstones, and the index
+//! that ends its current SST.
 //!
 //! If such output filled the disk, the next write to a WAL would stop the process. So the job
 //! starts only if that output fits, and all other work leaves room for what it has yet to write.
@@ -66,6 +67,8 @@ pub(super) struct Reservation {
     max_output_bytes: u64,
     /// Size of the values that a compaction has written so far, in bytes before compression.
     value_bytes: AtomicU64,
+    /// Size of the index that a compaction holds in memory until the current SST ends, in bytes.
+    index_bytes: AtomicU64,
     /// Without this, the job counts as having written nothing until it ends.
     writes: Option<ThreadWrites>,
 }
@@ -78,6 +81,7 @@ impl Reservation {
             bytes,
             max_output_bytes: bytes,
             value_bytes: AtomicU64::new(0),
+            index_bytes: AtomicU64::new(0),
             writes: None,
         }
     }
@@ -96,10 +100,16 @@ impl Reservation {
         self.value_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Reserves `bytes` for the index of the values that a compaction has written.
+    pub(super) fn set_index_bytes(&self, bytes: u64) {
+        self.index_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     fn remaining_bytes(&self) -> u64 {
         let written = self.writes.as_ref().map_or(0, ThreadWrites::bytes);
         let tombstones = written.saturating_sub(self.value_bytes.load(Ordering::Relaxed));
-        let remaining = self.bytes.saturating_sub(tombstones);
+        let index_bytes = self.index_bytes.load(Ordering::Relaxed);
+        let remaining = self.bytes.saturating_sub(tombstones) + index_bytes;
         remaining.min(self.max_output_bytes.saturating_sub(written))
     }
 }
@@ -157,6 +167,8 @@ mod tests {
         assert_eq!(remaining(), 5_000);
         write(2_000);
         assert_eq!(remaining(), 3_000);
+        reservation.set_index_bytes(500);
+        assert_eq!(remaining(), 3_500);
 
         // Values may compress well, and then hide the tombstones. The whole output is bounded too.
         reservation.add_value(100_000);

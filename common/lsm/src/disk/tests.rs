@@ -538,7 +538,7 @@ fn a_partial_compaction_counts_all_tombstones_that_it_reads() {
     assert_eq!((shape.levels[1].ssts, shape.levels[2].ssts), (8, 1));
 
     let job = Compaction::Partial { from: 1 };
-    let input = compaction::measure_input(keyspace, &*shape.strategy(job));
+    let input = compaction::estimate_output(keyspace, &*shape.strategy(job));
     let (_, tombstone_bytes) = input.expect("it has tombstones");
     assert!(tombstone_bytes >= shape.levels[1].bytes);
     set_disk_full(&db, true);
