@@ -351,11 +351,12 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
     Ok(outcome)
 }
 
-/// Asks `strategy` for its input, and returns the most bytes of the output and of the tombstones in
-/// it. Returns `None` if it has too few tombstones to matter.
+/// Estimates the size of a compaction's output, and of the tombstones in it, in bytes. Returns
+/// `None` if it writes too few tombstones to matter.
 ///
-/// An average would not do. lsm-tree merges all SSTs that lie within the keys of one in the next
-/// level, so even a partial compaction can read the tombstones of a whole deleted range.
+/// lsm-tree merges all SSTs that lie within the keys of one in the next level, so even a partial
+/// compaction can read the tombstones of a whole deleted range. So this asks `strategy` which SSTs
+/// it will choose.
 pub(super) fn estimate_output(
     keyspace: &Keyspace,
     strategy: &dyn CompactionStrategy,
@@ -365,7 +366,7 @@ pub(super) fn estimate_output(
         return None;
     }
 
-    // The default state knows of no other compaction. The caller's locks keep them out of the way.
+    // The caller has locked the levels, so the strategy need not know of other compactions.
     let tree = &keyspace.inner.tree;
     let version = tree.current_version();
     let choice = strategy.choose(&version, tree.tree_config(), &Default::default());
@@ -373,12 +374,12 @@ pub(super) fn estimate_output(
         return None;
     };
 
-    // The last level keeps no tombstones.
     let ssts = version.iter_tables();
     let ssts = Vec::from_iter(
         ssts.filter(|it| input.table_ids.contains(&it.id()))
             .cloned(),
     );
+    // The last level keeps no tombstones.
     let keeps_tombstones = usize::from(input.dest_level) < LAST_LEVEL;
 
     // The output has a partitioned index, which repeats keys once more than that of level 0.
