@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use fjall::Result;
 
-pub use self::disk::STALL_RUNS;
+pub use self::disk::{STALL_RUNS, repeated_key_bytes};
 pub use self::erase::erase;
 pub use self::interface::{
     BYTES_PER_COST, BlockBounds, Database, DiskNeeds, GarbageFilter, Ingestion, IoDelta, Iter,

@@ -27,7 +27,7 @@ use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use holdfast_common::env::clock;
 use lsm_tree::compaction::{Choice, CompactionStrategy};
 
-use super::database::{BLOCK_BYTES, BackgroundSignals, FjallShared};
+use super::database::{BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
 use super::level_locks::{LevelGuard, LevelLocks, SHAPE};
 use super::levels::{Compaction, LAST_LEVEL, URGENT_L0_SSTS};
@@ -383,11 +383,11 @@ pub(super) fn estimate_output(
     let keeps_tombstones = usize::from(input.dest_level) < LAST_LEVEL;
 
     // The output has a partitioned index, which repeats keys once more than that of level 0.
-    let with_index = |bytes: u64| {
-        let rows: u64 = ssts.iter().map(|sst| sst.metadata.item_count).sum();
-        let key_bytes = (file_bytes(&ssts) / rows.max(1)).min(MAX_INDEXED_KEY_BYTES);
-        bytes + bytes * key_bytes / u64::from(BLOCK_BYTES)
-    };
+    // The length of the keys is unknown, so assume that the rows are all key, like tombstones.
+    let rows: u64 = ssts.iter().map(|sst| sst.metadata.item_count).sum();
+    let key_bytes = (file_bytes(&ssts) / rows.max(1)).clamp(1, MAX_INDEXED_KEY_BYTES);
+    let index_bytes = output::index_bytes(key_bytes as usize, key_bytes as usize);
+    let with_index = |bytes: u64| bytes + bytes / key_bytes * index_bytes;
     keeps_tombstones.then(|| {
         [file_bytes(&ssts), tombstone_bytes(&ssts)]
             .map(with_index)

@@ -75,7 +75,7 @@ const MAX_MEMTABLE_BYTES: u64 = 512 << 20;
 pub(super) const BLOCK_BYTES: u32 = 16 << 10;
 
 /// Length from which a value in a [`KeyspaceKind::Blobs`] goes to a blob file, in bytes.
-const MIN_BLOB_BYTES: u32 = 64;
+pub(super) const MIN_BLOB_BYTES: u32 = 64;
 
 /// An open fjall database and its background threads.
 pub(crate) struct FjallDatabase {
@@ -404,14 +404,12 @@ impl FjallShared {
         let garbage_bytes: usize = garbage.iter().map(|row| row.value().len()).sum();
         let mut bytes = active.size() - garbage_bytes as u64;
 
-        // The index and the blob file repeat keys, so long ones make the output larger than the
-        // memtable. Scan it only if that matters.
+        // Long keys make the output larger than the memtable. Scan it only if that matters.
         let has_blobs = matches!(keyspace.kind, KeyspaceKind::Blobs);
         if !self.control.has_space(2 * bytes) {
             for row in &active.items {
                 let key_bytes = row.key().user_key.len();
-                bytes += output::index_bytes(key_bytes, key_bytes + row.value().len());
-                bytes += if has_blobs { key_bytes as u64 } else { 0 };
+                bytes += output::repeated_key_bytes(key_bytes, row.value().len(), has_blobs);
             }
         }
         let Some(space) = self.control.reserve_flush(bytes, frees_wal) else {

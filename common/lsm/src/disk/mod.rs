@@ -25,6 +25,7 @@ pub(crate) mod wal_files;
 pub(crate) use self::compaction::is_disk_full;
 pub(crate) use self::database::FjallDatabase;
 pub use self::keyspace::STALL_RUNS;
+pub use self::output::repeated_key_bytes;
 pub(crate) use self::reservation::Reservations;
 
 /// The key of a row that readers do not see, and that a batch adds to each keyspace that it writes.

@@ -3,7 +3,7 @@
 //! lsm-tree keeps the index of an SST in memory, and writes it at once when the SST ends. With long
 //! keys, that is a large part of the SST, and the job cannot be aborted meanwhile.
 
-use super::database::BLOCK_BYTES;
+use super::database::{BLOCK_BYTES, MIN_BLOB_BYTES};
 
 /// Bytes that a job writes between two checks of the free space.
 pub(super) const CHECK_BYTES: usize = 1 << 20;
@@ -15,6 +15,16 @@ const FIXED_SST_BYTES: u64 = 64 << 20;
 pub(super) fn index_bytes(key_bytes: usize, row_bytes: usize) -> u64 {
     let block_bytes = BLOCK_BYTES as usize;
     (key_bytes * row_bytes.min(block_bytes) / block_bytes) as u64
+}
+
+/// Estimates the bytes that a row takes on disk in addition to its key and value. With long keys
+/// that is much: the index repeats some keys, and a blob file repeats the key of each value in it.
+pub fn repeated_key_bytes(key_bytes: usize, value_bytes: usize, has_blobs: bool) -> u64 {
+    if has_blobs && value_bytes >= MIN_BLOB_BYTES as usize {
+        index_bytes(key_bytes, key_bytes) + key_bytes as u64
+    } else {
+        index_bytes(key_bytes, key_bytes + value_bytes)
+    }
 }
 
 /// The output of one job. All sizes are in bytes before compression.

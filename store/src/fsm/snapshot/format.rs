@@ -312,15 +312,11 @@ pub fn verify(path: &Path) -> Result<(SnapshotHeader, SnapshotTotals), Error> {
 /// Estimates the disk space that the rows take once they are installed, in bytes. Reads the whole
 /// file, and performs blocking I/O.
 pub(crate) fn installed_bytes(path: &Path) -> Result<u64, Error> {
-    // Long keys take more space than in the file. An SST's index repeats one key of each block, and
-    // a value row has its key both in an SST and in a blob file.
     let mut repeated_bytes = 0;
     for row in SnapshotReader::open(path)?.1 {
         let (key, value) = row?;
-        let is_blob = key.first() == Some(&VALUE);
-        let in_block = key.len() + if is_blob { 0 } else { value.len() };
-        let in_index = key.len() * in_block.min(BLOCK_BYTES) / BLOCK_BYTES;
-        repeated_bytes += (in_index + if is_blob { key.len() } else { 0 }) as u64;
+        let has_blobs = key.first() == Some(&VALUE);
+        repeated_bytes += holdfast_lsm::repeated_key_bytes(key.len(), value.len(), has_blobs);
     }
 
     // Each row also has a header and an entry in a filter.
