@@ -190,8 +190,8 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         if checksum != expected_checksum {
             return Err(RaftRejection::Snapshot("checksum mismatch".to_owned()));
         }
-        // The file is read twice: for the checksum and for installation.
-        self.metrics.record_read(DiskIoKind::Snapshot, 2 * len);
+        // The file is read three times: for the checksum, by `accept_file`, and to install it.
+        self.metrics.record_read(DiskIoKind::Snapshot, 3 * len);
         self.metrics.snapshot_duration[SnapshotPhase::Receive].record(self.started_at.elapsed());
         let verified_at = clock::now();
 
