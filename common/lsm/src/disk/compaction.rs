@@ -27,7 +27,7 @@ use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use holdfast_common::env::clock;
 use lsm_tree::compaction::{Choice, CompactionStrategy};
 
-use super::database::{BackgroundSignals, FjallShared};
+use super::database::{BackgroundSignals, FjallShared, MAX_SPACE_WAIT};
 use super::keyspace::Keyspace;
 use super::level_locks::{LevelGuard, LevelLocks, SHAPE};
 use super::levels::{Compaction, LAST_LEVEL, URGENT_L0_SSTS};
@@ -334,6 +334,9 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
             Outcome::NoSpace
         };
         if result == Outcome::Changed {
+            if is_l0 {
+                keyspace.l0_blocked_since.lock().take();
+            }
             return Ok(result);
         }
         outcome = outcome.max(result);
@@ -344,9 +347,12 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
         is_l0_blocked |= is_l0 && result == Outcome::NoSpace && !is_reserved;
     }
 
+    // Commits wait for this compaction. If no space appears, failing lets other replicas take over.
     if is_l0_blocked && keyspace.is_l0_full() {
-        // Commits wait for this compaction. Failing lets the other replicas take over.
-        return Err(io::Error::from(ErrorKind::StorageFull).into());
+        let since = *keyspace.l0_blocked_since.lock().get_or_insert(clock::now());
+        if since.elapsed() > MAX_SPACE_WAIT {
+            return Err(io::Error::from(ErrorKind::StorageFull).into());
+        }
     }
     Ok(outcome)
 }

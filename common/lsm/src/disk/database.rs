@@ -57,8 +57,9 @@ const CLEANUP_POLL: Duration = Duration::from_millis(500);
 /// Time for which commits do not try again to flush to a full disk. A try may scan a memtable.
 const SEAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Time for which a commit waits for space after a job has taken it. The commit is then tried.
-const MAX_SPACE_WAIT: Duration = Duration::from_secs(10);
+/// Time for which a commit waits for disk space, for itself or for the compaction that stalls it.
+/// Files that are about to be deleted may hold that space.
+pub(super) const MAX_SPACE_WAIT: Duration = Duration::from_secs(10);
 
 /// Number of WAL files at which all keyspaces are flushed together. A keyspace that fills slowly
 /// would otherwise keep old files from being deleted.

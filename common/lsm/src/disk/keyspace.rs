@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io, mem};
 
 use fjall::{AbstractTree as _, AnyTree, Result, SeqNo};
+use holdfast_common::env::clock::Instant;
 use parking_lot::{Mutex, RwLock};
 
 use super::level_locks::LevelLocks;
@@ -38,6 +39,8 @@ pub(super) struct Keyspace {
     pub(super) locks: Arc<LevelLocks>,
     /// See [`Stats::dead_bytes`].
     pub(super) dead_bytes: AtomicU64,
+    /// Since when level 0 has been full, and its compaction has not fitted on the disk.
+    pub(super) l0_blocked_since: Mutex<Option<Instant>>,
     /// The disk space for the flush of the sealed memtable.
     flush_space: Mutex<Option<Arc<Reservation>>>,
     /// The bytes that were flushed and compacted since the last [`take_io`](Self::take_io), and the
@@ -80,6 +83,7 @@ impl Keyspace {
             kind,
             locks: Arc::default(),
             dead_bytes: AtomicU64::new(0),
+            l0_blocked_since: Mutex::default(),
             flush_space: Mutex::default(),
             io: Mutex::default(),
             memtable_bytes: memtable_bytes.max(1),

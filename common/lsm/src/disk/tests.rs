@@ -282,8 +282,8 @@ fn a_memtable_is_not_flushed_to_a_full_disk() {
     });
 }
 
-#[test]
-fn a_database_whose_disk_stays_full_fails_and_recovers_after_a_restart() {
+/// Returns a database that stalls commits, because level 0 is full and cannot be compacted.
+fn blocked_by_a_full_disk() -> (TempDir, FjallDatabase) {
     let (dir, db, gate) = compacting();
     // Flushes continue while the compaction is blocked, until the last one fills level 0.
     while db.stats().l0_runs < 30 {
@@ -291,6 +291,22 @@ fn a_database_whose_disk_stays_full_fails_and_recovers_after_a_restart() {
     }
     set_disk_full(&db, true);
     gate.set_closed(false);
+    wait_until("the compaction to be aborted", || {
+        db.shared.keyspaces[0].l0_blocked_since.lock().is_some()
+    });
+    (dir, db)
+}
+
+#[test]
+fn a_stalled_commit_succeeds_when_space_appears() {
+    let (_dir, db) = blocked_by_a_full_disk();
+    set_disk_full(&db, false);
+    write(&db, "a", None).expect("commit");
+}
+
+#[test]
+fn a_database_whose_disk_stays_full_fails_and_recovers_after_a_restart() {
+    let (dir, db) = blocked_by_a_full_disk();
     let error = write(&db, "a", None).expect_err("stalled, then failed");
     assert!(matches!(error, fjall::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull));
     drop(db);
