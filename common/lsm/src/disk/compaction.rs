@@ -35,14 +35,10 @@ use super::output::{self, CHECK_BYTES, Output};
 use super::reached;
 use super::reclaim::Relocation;
 use super::reservation::{Reservation, Reservations};
-use super::version::{file_bytes, tombstone_bytes};
 use crate::KeyspaceKind;
 
 /// Disk space that flushes and compactions leave for the WAL, in bytes.
 const MIN_FREE_BYTES: u64 = 16 << 20;
-
-/// Length of the longest keys that the estimate of an index allows for, in bytes.
-const MAX_INDEXED_KEY_BYTES: u64 = 4 << 10;
 
 /// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs
 /// during the delay, so it must stay short: commits stall if level 0 fills up meanwhile.
@@ -358,7 +354,7 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
 }
 
 /// Estimates the size of a compaction's output, and of the tombstones in it, in bytes. Returns
-/// `None` if it writes too few tombstones to matter.
+/// `None` if it cannot write a tombstone.
 ///
 /// lsm-tree merges all SSTs that lie within the keys of one in the next level, so even a partial
 /// compaction can read the tombstones of a whole deleted range. So this asks `strategy` which SSTs
@@ -368,7 +364,7 @@ pub(super) fn estimate_output(
     strategy: &dyn CompactionStrategy,
 ) -> Option<(u64, u64)> {
     let levels = keyspace.version().shape.levels;
-    if levels.iter().map(|it| it.tombstone_bytes).sum::<u64>() < CHECK_BYTES as u64 {
+    if levels.iter().all(|it| it.tombstone_bytes == 0) {
         return None;
     }
 
@@ -381,24 +377,17 @@ pub(super) fn estimate_output(
     };
 
     let ssts = version.iter_tables();
-    let ssts = Vec::from_iter(
-        ssts.filter(|it| input.table_ids.contains(&it.id()))
-            .cloned(),
-    );
-    // The last level keeps no tombstones.
-    let keeps_tombstones = usize::from(input.dest_level) < LAST_LEVEL;
+    let ssts = ssts.filter(|it| input.table_ids.contains(&it.id()));
+    let (mut output_bytes, mut tombstone_bytes) = (0, 0);
+    for sst in ssts {
+        // An SST records only the number of its tombstones, so assume the average entry size.
+        let bytes = output::copy_bytes(sst);
+        output_bytes += bytes;
+        tombstone_bytes += bytes.div_ceil(sst.metadata.item_count.max(1)) * sst.tombstone_count();
+    }
 
-    // The output has a partitioned index, which repeats keys once more than that of level 0.
-    // The length of the keys is unknown, so assume that the rows are all key, like tombstones.
-    let rows: u64 = ssts.iter().map(|sst| sst.metadata.item_count).sum();
-    let key_bytes = (file_bytes(&ssts) / rows.max(1)).clamp(1, MAX_INDEXED_KEY_BYTES);
-    let index_bytes = output::index_bytes(key_bytes as usize, key_bytes as usize);
-    let with_index = |bytes: u64| bytes + bytes / key_bytes * index_bytes;
-    keeps_tombstones.then(|| {
-        [file_bytes(&ssts), tombstone_bytes(&ssts)]
-            .map(with_index)
-            .into()
-    })
+    // The last level keeps no tombstones.
+    (usize::from(input.dest_level) < LAST_LEVEL).then_some((output_bytes, tombstone_bytes))
 }
 
 /// Runs a compaction whose levels the caller has locked.

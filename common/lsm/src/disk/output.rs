@@ -3,6 +3,9 @@
 //! lsm-tree keeps the index of an SST in memory, and writes it at once when the SST ends. With long
 //! keys, that is a large part of the SST, and the job cannot be aborted meanwhile.
 
+use lsm_tree::Table;
+use lsm_tree::table::BlockHandle;
+
 use super::database::{BLOCK_BYTES, MIN_BLOB_BYTES};
 
 /// Bytes that a job writes between two checks of the free space.
@@ -25,6 +28,17 @@ pub fn repeated_key_bytes(key_bytes: usize, value_bytes: usize, has_blobs: bool)
     } else {
         index_bytes(key_bytes, key_bytes + value_bytes)
     }
+}
+
+/// Returns the size of a copy of `sst` with a partitioned index, in bytes. What lsm-tree calls the
+/// file size covers only the data blocks.
+pub(super) fn copy_bytes(sst: &Table) -> u64 {
+    let size = |region: BlockHandle| u64::from(region.size());
+    let regions = &sst.regions;
+    // If the index is not partitioned yet, the copy's top level may repeat all of it.
+    let index_bytes = size(regions.tli) + size(regions.index.unwrap_or(regions.tli));
+    let filter_bytes = regions.filter.map_or(0, size) + regions.filter_tli.map_or(0, size);
+    sst.metadata.file_size + index_bytes + filter_bytes
 }
 
 /// The output of one job. All sizes are in bytes before compression.

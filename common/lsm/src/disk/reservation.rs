@@ -108,9 +108,9 @@ impl Reservation {
     fn remaining_bytes(&self) -> u64 {
         let written = self.writes.as_ref().map_or(0, ThreadWrites::bytes);
         let tombstones = written.saturating_sub(self.value_bytes.load(Ordering::Relaxed));
-        let index_bytes = self.index_bytes.load(Ordering::Relaxed);
-        let remaining = self.bytes.saturating_sub(tombstones) + index_bytes;
-        remaining.min(self.max_output_bytes.saturating_sub(written))
+        let remaining = self.bytes.saturating_sub(tombstones);
+        let remaining = remaining.min(self.max_output_bytes.saturating_sub(written));
+        remaining + self.index_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -173,7 +173,7 @@ mod tests {
         // Values may compress well, and then hide the tombstones. The whole output is bounded too.
         reservation.add_value(100_000);
         write(4_000);
-        assert_eq!(remaining(), 1_000);
+        assert_eq!(remaining(), 1_000 + 500);
 
         assert_eq!(reservations.remaining_bytes(Some(Path::new("other"))), 0);
         drop(reservation);

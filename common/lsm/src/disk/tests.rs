@@ -523,6 +523,36 @@ fn a_compaction_does_not_start_if_its_tombstones_do_not_fit() {
     assert_eq!(compact(1, LAST_LEVEL), Outcome::Changed);
 }
 
+#[test]
+fn the_estimate_of_a_compaction_covers_the_index_of_long_keys_that_compress_well() {
+    let (_dir, db) = create(LARGE);
+    let keyspace = &db.shared.keyspaces[0];
+    let _levels = keyspace.locks.lock(0..=LAST_LEVEL);
+    for first in 0..2 {
+        for number in (first..2_000).step_by(2) {
+            write(&db, &format!("{number:x>4096}"), None).expect("commit");
+        }
+        assert!(db.flush().expect("flush"));
+    }
+
+    let job = Compaction::Level { from: 0, to: 1 };
+    let strategy = keyspace.version().shape.strategy(job);
+    let (_, estimate) = compaction::estimate_output(keyspace, &*strategy).expect("tombstones");
+    let (guard, old) = (keyspace.locks.lock(SHAPE), keyspace.version());
+    compaction::compact(&db.shared, keyspace, job, guard, None).expect("no failure");
+
+    let new = keyspace.version();
+    let output = new
+        .ssts()
+        .filter(|sst| old.ssts().all(|it| it.id() != sst.id()));
+    let sizes = output.map(|sst| sst.path.metadata().expect("stat").len());
+    let actual: u64 = sizes.sum();
+    assert!(
+        estimate.abs_diff(actual) < actual / 20,
+        "{estimate} for {actual}"
+    );
+}
+
 /// The average SST of level 1 and its share of level 2 are small. But lsm-tree merges all SSTs that
 /// lie within the one in level 2.
 #[test]

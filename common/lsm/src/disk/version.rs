@@ -257,12 +257,12 @@ fn measure(runs: &[Run], memtable_bytes: u64) -> Shape {
     shape
 }
 
-pub(super) fn file_bytes(ssts: &[Table]) -> u64 {
+fn file_bytes(ssts: &[Table]) -> u64 {
     ssts.iter().map(|sst| sst.metadata.file_size).sum()
 }
 
 /// An SST records only the number of its tombstones, so this assumes the average entry size.
-pub(super) fn tombstone_bytes(ssts: &[Table]) -> u64 {
+fn tombstone_bytes(ssts: &[Table]) -> u64 {
     let in_sst = |sst: &Table| {
         let entries = sst.metadata.item_count.max(1);
         sst.metadata.file_size.div_ceil(entries) * sst.tombstone_count()
