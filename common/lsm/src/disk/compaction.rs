@@ -90,8 +90,8 @@ impl CompactionControl {
         self.check_open()?;
 
         // The index may use half of `MIN_FREE_BYTES`.
-        if let Some(index_bytes) = output.add(key.len(), bytes)
-            && !self.has_space(index_bytes.saturating_sub(MIN_FREE_BYTES / 2))
+        if output.add(key.len(), bytes)
+            && !self.has_space(output.unwritten_bytes().saturating_sub(MIN_FREE_BYTES / 2))
         {
             return Err(ErrorKind::StorageFull.into());
         }
@@ -255,9 +255,9 @@ impl CompactionFilter for OptionalFilter {
         // The filter may not be called again before the index is written, if only tombstones
         // follow. So other work must leave room for it.
         job.control.check_open()?;
-        if let Some(index_bytes) = job.output.add(key.len(), bytes) {
-            job.reservation
-                .set_index_bytes(unless_negligible(index_bytes));
+        if job.output.add(key.len(), bytes) {
+            let index_bytes = unless_negligible(job.output.unwritten_bytes());
+            job.reservation.set_index_bytes(index_bytes);
             if !job.control.has_space(0) {
                 return Err(io::Error::from(ErrorKind::StorageFull).into());
             }
@@ -422,7 +422,7 @@ pub(super) fn compact(
         locks: Arc::clone(&keyspace.locks),
         kind: keyspace.kind.clone(),
         relocation,
-        output: Output::new(shape.sst_bytes()),
+        output: Output::start(shape.sst_bytes()),
     }));
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.
     let result = tree.compact(strategy, SeqNo::MAX);

@@ -615,7 +615,7 @@ impl Database for FjallDatabase {
             ssts,
             job,
             rewriting: None,
-            output: Output::default(),
+            output: Output::start(0),
         }))
     }
 

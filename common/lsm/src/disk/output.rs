@@ -7,6 +7,7 @@ use lsm_tree::Table;
 use lsm_tree::table::BlockHandle;
 
 use super::database::{BLOCK_BYTES, MIN_BLOB_BYTES};
+use super::reservation::ThreadWrites;
 
 /// Bytes that a job writes between two checks of the free space.
 pub(super) const CHECK_BYTES: usize = 1 << 20;
@@ -41,55 +42,86 @@ pub(super) fn copy_bytes(sst: &Table) -> u64 {
     sst.metadata.file_size + index_bytes + filter_bytes
 }
 
-/// The output of one job. All sizes are in bytes before compression.
-#[derive(Default)]
+/// The output of a job that runs on the calling thread.
 pub(super) struct Output {
-    /// The target size of the keyspace's SSTs.
+    /// The size at which the job ends an SST, in bytes of data blocks as they are stored.
     sst_bytes: u64,
+    /// Without this, the rows count as uncompressed.
+    writes: Option<ThreadWrites>,
     row_bytes: u64,
+    checked_row_bytes: u64,
+    /// The bytes that the job had written when the current SST began.
+    sst_start: u64,
+    /// The size of the current SST's index, and of the largest index so far.
     index_bytes: u64,
-    unchecked_bytes: usize,
+    max_index_bytes: u64,
 }
 
 impl Output {
-    pub(super) fn new(sst_bytes: u64) -> Self {
+    /// Starts to count for a job whose SSTs have at most `sst_bytes`, or [`FIXED_SST_BYTES`].
+    pub(super) fn start(sst_bytes: u64) -> Self {
         Self {
-            sst_bytes,
-            ..Self::default()
+            sst_bytes: sst_bytes.max(FIXED_SST_BYTES),
+            writes: ThreadWrites::start(),
+            row_bytes: 0,
+            checked_row_bytes: 0,
+            sst_start: 0,
+            index_bytes: 0,
+            max_index_bytes: 0,
         }
     }
 
-    /// Counts a row. If a check of the free space is due, returns the size of the index that the
-    /// job may have yet to write.
-    pub(super) fn add(&mut self, key_bytes: usize, row_bytes: usize) -> Option<u64> {
+    /// Counts a row. Returns true if a check of the free space is due.
+    pub(super) fn add(&mut self, key_bytes: usize, row_bytes: usize) -> bool {
         self.row_bytes += row_bytes as u64;
         self.index_bytes += index_bytes(key_bytes, row_bytes);
-        self.unchecked_bytes += row_bytes;
-        if self.unchecked_bytes < CHECK_BYTES {
-            return None;
+        self.max_index_bytes = self.max_index_bytes.max(self.index_bytes);
+        if self.row_bytes - self.checked_row_bytes < CHECK_BYTES as u64 {
+            return false;
         }
-        self.unchecked_bytes = 0;
+        self.checked_row_bytes = self.row_bytes;
 
-        // It is not known where the current SST began, so assume that it is about to end. The top
-        // level of a partitioned index may repeat every key again.
-        let ssts = self.row_bytes as f64 / self.sst_bytes.max(FIXED_SST_BYTES) as f64;
-        Some((2.0 * self.index_bytes as f64 / ssts.max(1.0)) as u64)
+        // Rows may compress well while the index does not, so only the written bytes tell how many
+        // rows an SST holds.
+        let written = self
+            .writes
+            .as_ref()
+            .map_or(self.row_bytes, ThreadWrites::bytes);
+        if written.saturating_sub(self.sst_start) >= self.sst_bytes {
+            (self.sst_start, self.index_bytes) = (written, 0);
+        }
+        true
+    }
+
+    /// Returns the size of the index that the job may have yet to write, in bytes.
+    pub(super) fn unwritten_bytes(&self) -> u64 {
+        // It is not known exactly where an SST ends, so assume that the largest is about to. The
+        // top level of a partitioned index may repeat every key again.
+        2 * self.max_index_bytes
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
     fn the_unwritten_index_grows_with_the_keys_up_to_that_of_one_sst() {
-        let unwritten_mib = |key_bytes, mib: usize| {
-            let mut output = Output::new(2 << 20);
-            let checks = (0..mib * 256).filter_map(|_| output.add(key_bytes, 4096));
-            checks.last().map(|bytes| bytes >> 20)
+        let unwritten_mib = |key_bytes, row_mib: usize, compression: usize| {
+            let mut output = Output::start(2 << 20);
+            let stored = vec![0; CHECK_BYTES / compression];
+            for _ in 0..row_mib * 256 {
+                if output.add(key_bytes, 4096) {
+                    fs::write("/dev/null", &stored).expect("write");
+                }
+            }
+            output.unwritten_bytes() >> 20
         };
-        assert_eq!(unwritten_mib(100, 1024), Some(0));
-        assert_eq!(unwritten_mib(4096, 8), Some(4));
-        assert_eq!(unwritten_mib(4096, 1024), Some(32));
+        assert_eq!(unwritten_mib(100, 1024, 1), 0);
+        assert_eq!(unwritten_mib(4096, 8, 1), 4);
+        assert_eq!(unwritten_mib(4096, 1024, 1), 32);
+        assert_eq!(unwritten_mib(4096, 1024, 4), 128);
     }
 }

@@ -116,20 +116,20 @@ impl Reservation {
 
 /// Counts the bytes that one thread writes. lsm-tree does not report the progress of a compaction,
 /// but Linux does, in `proc_pid_io(5)`.
-struct ThreadWrites {
+pub(super) struct ThreadWrites {
     file: File,
     at_start: u64,
 }
 
 impl ThreadWrites {
     /// Starts to count for the calling thread. Returns `None` if the system does not support that.
-    fn start() -> Option<Self> {
+    pub(super) fn start() -> Option<Self> {
         let file = File::open("/proc/thread-self/io").ok()?;
         let at_start = Self::read_total(&file)?;
         Some(Self { file, at_start })
     }
 
-    fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         Self::read_total(&self.file).map_or(0, |total| total.saturating_sub(self.at_start))
     }
 

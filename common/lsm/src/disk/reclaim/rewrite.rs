@@ -105,7 +105,7 @@ fn write_live_rows(
 
     // Both merges yield the newest entry of each key first.
     let mut last_key = None;
-    let mut output = Output::new(keyspace.version().shape.sst_bytes());
+    let mut output = Output::start(u64::MAX);
     let mut is_empty = true;
     for entry in Merger::new(inside) {
         let entry = entry?;
