@@ -122,6 +122,15 @@ impl CompactionControl {
         self.reservations.add(reservation, fits)
     }
 
+    /// Reserves the space for the index of an ingestion that is about to end, which may use most of
+    /// [`MIN_FREE_BYTES`]. Returns `None` if it does not fit.
+    pub(super) fn reserve_index(&self, output: &Output) -> Option<Arc<Reservation>> {
+        let bytes = unless_negligible(output.unwritten_bytes());
+        let fits = |reserved| bytes == 0 || self.leaves_free(reserved, self.min_free() / 8);
+        self.reservations
+            .add(Reservation::flush(&self.dir, bytes), fits)
+    }
+
     /// Returns the reserved bytes that the jobs on this file system have yet to write.
     pub(super) fn reserved_bytes(&self) -> u64 {
         self.reservations.remaining_bytes(None)

@@ -753,7 +753,7 @@ impl Ingestion for FjallIngestion<'_> {
             ssts,
             mut job,
             rewriting: _rewriting,
-            ..
+            output,
         } = *self;
         let shared = job.shared;
         let mut writer = shared.admit(0)?;
@@ -766,6 +766,11 @@ impl Ingestion for FjallIngestion<'_> {
         // The ingested SSTs are durable at once. Sync the WAL, so that a power failure cannot keep
         // them but lose an earlier write to another keyspace.
         shared.sync(&mut writer, PersistMode::SyncData)?;
+
+        // A full disk is fatal from here on, and the flush may have taken the room for the index.
+        let Some(_space) = shared.control.reserve_index(&output) else {
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+        };
 
         reached("ingesting");
         job.is_in_doubt = true;

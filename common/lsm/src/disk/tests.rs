@@ -268,6 +268,23 @@ fn a_compaction_on_a_full_disk_is_aborted_and_retried() {
 }
 
 #[test]
+fn an_ingestion_whose_index_does_not_fit_is_refused_and_can_be_repeated() {
+    let (_dir, db) = create(LARGE);
+    let ingest = |is_full_at_end| {
+        let mut ingestion = db.ingest(0).expect("start");
+        for number in 0..1_000 {
+            let key = format!("{number:0>4096}");
+            ingestion.write(key.as_bytes(), None).expect("write");
+        }
+        set_disk_full(&db, is_full_at_end);
+        ingestion.finish()
+    };
+    assert!(crate::is_out_of_space(&ingest(true).expect_err("no space")));
+    set_disk_full(&db, false);
+    ingest(false).expect("finish the ingestion");
+}
+
+#[test]
 fn a_memtable_is_not_flushed_to_a_full_disk() {
     let (_dir, db) = create(100);
     set_disk_full(&db, true);
