@@ -405,9 +405,10 @@ impl FjallShared {
         let garbage_bytes: usize = garbage.iter().map(|row| row.value().len()).sum();
         let mut bytes = active.size() - garbage_bytes as u64;
 
-        // Long keys make the output larger than the memtable. Scan it only if that matters.
+        // Long keys make the output larger than the memtable, by up to 2.25 times. Scan it only if
+        // other writers could use up the free space during the flush.
         let has_blobs = matches!(keyspace.kind, KeyspaceKind::Blobs);
-        if !self.control.has_space(2 * bytes) {
+        if !self.control.has_space(8 * bytes) {
             for row in &active.items {
                 let key_bytes = row.key().user_key.len();
                 bytes += output::repeated_key_bytes(key_bytes, row.value().len(), has_blobs);
