@@ -362,8 +362,15 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
     Ok(outcome)
 }
 
-/// Estimates the size of a compaction's output, and of the tombstones in it, in bytes. Returns
-/// `None` if it cannot write a tombstone.
+/// What a compaction will write. All sizes are in bytes.
+pub(super) struct OutputEstimate {
+    max_bytes: u64,
+    pub(super) tombstone_bytes: u64,
+    /// The size at which it ends an SST.
+    sst_bytes: u64,
+}
+
+/// Estimates the output of a compaction. Returns `None` if it merges nothing.
 ///
 /// lsm-tree merges all SSTs that lie within the keys of one in the next level, so even a partial
 /// compaction can read the tombstones of a whole deleted range. So this asks `strategy` which SSTs
@@ -371,12 +378,7 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
 pub(super) fn estimate_output(
     keyspace: &Keyspace,
     strategy: &dyn CompactionStrategy,
-) -> Option<(u64, u64)> {
-    let levels = keyspace.version().shape.levels;
-    if levels.iter().all(|it| it.tombstone_bytes == 0) {
-        return None;
-    }
-
+) -> Option<OutputEstimate> {
     // The caller has locked the levels, so the strategy need not know of other compactions.
     let tree = &keyspace.inner.tree;
     let version = tree.current_version();
@@ -385,18 +387,22 @@ pub(super) fn estimate_output(
         return None;
     };
 
+    let (mut max_bytes, mut tombstone_bytes) = (0, 0);
     let ssts = version.iter_tables();
-    let ssts = ssts.filter(|it| input.table_ids.contains(&it.id()));
-    let (mut output_bytes, mut tombstone_bytes) = (0, 0);
-    for sst in ssts {
+    for sst in ssts.filter(|it| input.table_ids.contains(&it.id())) {
         // An SST records only the number of its tombstones, so assume the average entry size.
         let bytes = output::copy_bytes(sst);
-        output_bytes += bytes;
+        max_bytes += bytes;
         tombstone_bytes += bytes.div_ceil(sst.metadata.item_count.max(1)) * sst.tombstone_count();
     }
 
     // The last level keeps no tombstones.
-    (usize::from(input.dest_level) < LAST_LEVEL).then_some((output_bytes, tombstone_bytes))
+    let keeps_tombstones = usize::from(input.dest_level) < LAST_LEVEL;
+    Some(OutputEstimate {
+        max_bytes,
+        tombstone_bytes: if keeps_tombstones { tombstone_bytes } else { 0 },
+        sst_bytes: input.target_size,
+    })
 }
 
 /// Runs a compaction whose levels the caller has locked.
@@ -414,12 +420,16 @@ pub(super) fn compact(
     let strategy = shape.strategy(compaction);
     let before = keyspace.version().id;
 
+    let estimate = estimate_output(keyspace, &*strategy).unwrap_or(OutputEstimate {
+        max_bytes: 0,
+        tombstone_bytes: 0,
+        sst_bytes: shape.sst_bytes(),
+    });
+
     // Values that move to new blob files add to the output.
-    let (output_bytes, tombstone_bytes) =
-        estimate_output(keyspace, &*strategy).unwrap_or((u64::MAX, 0));
-    let max_output_bytes = relocation.as_ref().map_or(output_bytes, |_| u64::MAX);
+    let max_bytes = relocation.as_ref().map_or(estimate.max_bytes, |_| u64::MAX);
     let control = Arc::clone(&shared.control);
-    let Some(reservation) = control.reserve_compaction(tombstone_bytes, max_output_bytes) else {
+    let Some(reservation) = control.reserve_compaction(estimate.tombstone_bytes, max_bytes) else {
         return Ok(Outcome::NoSpace);
     };
 
@@ -431,7 +441,7 @@ pub(super) fn compact(
         locks: Arc::clone(&keyspace.locks),
         kind: keyspace.kind.clone(),
         relocation,
-        output: Output::start(shape.sst_bytes()),
+        output: Output::start(estimate.sst_bytes),
     }));
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.
     let result = tree.compact(strategy, SeqNo::MAX);

@@ -616,7 +616,7 @@ impl Database for FjallDatabase {
             ssts,
             job,
             rewriting: None,
-            output: Output::start(0),
+            output: Output::start(output::INGESTED_SST_BYTES),
         }))
     }
 

@@ -12,8 +12,8 @@ use super::reservation::ThreadWrites;
 /// Bytes that a job writes between two checks of the free space.
 pub(super) const CHECK_BYTES: usize = 1 << 20;
 
-/// Size of the SSTs of an ingestion, and of the merge of two whole levels, in bytes.
-const FIXED_SST_BYTES: u64 = 64 << 20;
+/// Size at which lsm-tree ends the SSTs of an ingestion, in bytes.
+pub(super) const INGESTED_SST_BYTES: u64 = 64 << 20;
 
 /// Returns the bytes that a row of `row_bytes` adds to the index, which has one key of each block.
 pub(super) fn index_bytes(key_bytes: usize, row_bytes: usize) -> u64 {
@@ -58,10 +58,10 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// Starts to count for a job whose SSTs have at most `sst_bytes`, or [`FIXED_SST_BYTES`].
+    /// Starts to count for a job that ends each SST at `sst_bytes`.
     pub(super) fn start(sst_bytes: u64) -> Self {
         Self {
-            sst_bytes: sst_bytes.max(FIXED_SST_BYTES),
+            sst_bytes,
             writes: ThreadWrites::start(),
             row_bytes: 0,
             checked_row_bytes: 0,
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn the_unwritten_index_grows_with_the_keys_up_to_that_of_one_sst() {
         let unwritten_mib = |key_bytes, row_mib: usize, compression: usize| {
-            let mut output = Output::start(2 << 20);
+            let mut output = Output::start(64 << 20);
             let stored = vec![0; CHECK_BYTES / compression];
             for _ in 0..row_mib * 256 {
                 if output.add(key_bytes, 4096) {

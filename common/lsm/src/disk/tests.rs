@@ -554,7 +554,8 @@ fn the_estimate_of_a_compaction_covers_the_index_of_long_keys_that_compress_well
 
     let job = Compaction::Level { from: 0, to: 1 };
     let strategy = keyspace.version().shape.strategy(job);
-    let (_, estimate) = compaction::estimate_output(keyspace, &*strategy).expect("tombstones");
+    let estimate = compaction::estimate_output(keyspace, &*strategy).expect("it merges");
+    let estimate = estimate.tombstone_bytes;
     let (guard, old) = (keyspace.locks.lock(SHAPE), keyspace.version());
     compaction::compact(&db.shared, keyspace, job, guard, None).expect("no failure");
 
@@ -601,9 +602,8 @@ fn a_partial_compaction_counts_all_tombstones_that_it_reads() {
     assert_eq!((shape.levels[1].ssts, shape.levels[2].ssts), (8, 1));
 
     let job = Compaction::Partial { from: 1 };
-    let input = compaction::estimate_output(keyspace, &*shape.strategy(job));
-    let (_, tombstone_bytes) = input.expect("it has tombstones");
-    assert!(tombstone_bytes >= shape.levels[1].bytes);
+    let estimate = compaction::estimate_output(keyspace, &*shape.strategy(job));
+    assert!(estimate.expect("it merges").tombstone_bytes >= shape.levels[1].bytes);
     set_disk_full(&db, true);
     assert_eq!(compact(job), Outcome::NoSpace);
 
