@@ -18,6 +18,8 @@ use holdfast_common::env::clock::Instant;
 use parking_lot::{Mutex, RwLock};
 
 use super::level_locks::LevelLocks;
+use super::levels::LAST_LEVEL;
+use super::output::copy_bytes;
 use super::reservation::Reservation;
 use super::version::{Version, VersionAt};
 use crate::file::{BLOB_DIR, SST_DIR, remove_if_exists};
@@ -201,14 +203,25 @@ impl Keyspace {
     /// See [`DiskNeeds::working_bytes`](crate::DiskNeeds::working_bytes).
     pub(super) fn working_bytes(&self) -> u64 {
         let version = self.version();
-        let shape = &version.shape;
         let dead_bytes = self.dead_bytes.load(Ordering::Relaxed);
         let live_bytes = version.bytes.saturating_sub(dead_bytes);
-        let job_bytes = match self.kind {
+        let down_to = |level| -> u64 {
+            let runs = version.runs.iter().filter(|run| run.level <= level);
+            runs.flat_map(|run| run.ssts.iter()).map(copy_bytes).sum()
+        };
+
+        let job_bytes = if matches!(self.kind, KeyspaceKind::Blobs) {
             // A step rewrites all pointers and at least one blob file.
-            KeyspaceKind::Blobs => shape.bytes() + live_bytes.min(3 * self.memtable_bytes),
-            // A step copies about two SSTs. It does not run beside a compaction of level 0.
-            _ => live_bytes.min(shape.levels[0].bytes.max(2 * shape.sst_bytes())),
+            down_to(LAST_LEVEL) + live_bytes.min(3 * self.memtable_bytes)
+        } else {
+            // A step copies one SST and a few small ones. That SST can be far larger than the
+            // target size, if it has a large index, or if lsm-tree has chosen its size.
+            let sst_bytes = version.shape.sst_bytes();
+            let largest = version.ssts().map(copy_bytes).max().unwrap_or(0);
+            let step_bytes = sst_bytes + sst_bytes.max(largest / 4 * 5);
+
+            // A step does not run beside a compaction of level 0, which also rewrites level 1.
+            live_bytes.min(step_bytes.max(down_to(1)))
         };
         version.unflushed_bytes() + job_bytes
     }

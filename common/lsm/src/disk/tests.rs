@@ -571,6 +571,33 @@ fn the_estimate_of_a_compaction_covers_the_index_of_long_keys_that_compress_well
     );
 }
 
+#[test]
+fn the_working_space_covers_an_sst_that_is_larger_than_the_target_size() {
+    let (_dir, db) = create(64 << 10);
+    let keyspace = &db.shared.keyspaces[0];
+    let _levels = keyspace.locks.lock(0..=LAST_LEVEL);
+    let mut ingestion = db.ingest(0).expect("start");
+    for number in 0..1_000 {
+        let key = format!("{number:0>4096}");
+        ingestion
+            .write(key.as_bytes(), Some(Bytes::new()))
+            .expect("write");
+    }
+    ingestion.finish().expect("finish the ingestion");
+    for from in 0..2 {
+        let (job, guard) = (Compaction::Move { from }, keyspace.locks.lock(SHAPE));
+        compaction::compact(&db.shared, keyspace, job, guard, None).expect("no failure");
+    }
+
+    // Most of the file is its index.
+    let version = keyspace.version();
+    let sizes = version
+        .ssts()
+        .map(|sst| sst.path.metadata().expect("stat").len());
+    let file_bytes = sizes.max().expect("an SST");
+    assert!(db.disk_needs().expect("measure").working_bytes > file_bytes / 20 * 19);
+}
+
 /// The average SST of level 1 and its share of level 2 are small. But lsm-tree merges all SSTs that
 /// lie within the one in level 2.
 #[test]

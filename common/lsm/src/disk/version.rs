@@ -32,6 +32,7 @@ use lsm_tree::{BoxedIterator, InternalValue, Memtable, Table, Tree};
 use super::SENTINEL;
 use super::blob::{self, BlobFile};
 use super::levels::Shape;
+use super::output::copy_bytes;
 use super::scan::{KeyScan, OwnedRange};
 use crate::{BlockBounds, Iter, KeyRange, Scan, Snapshot};
 
@@ -148,6 +149,7 @@ impl Version {
             runs.extend(lists.map(|ssts| Run { level, ssts }));
         }
         let shape = measure(&runs, memtable_bytes);
+        let sst_bytes: u64 = files.iter_tables().map(copy_bytes).sum();
 
         // Find the size of each blob file, and how much of it no SST refers to anymore.
         let dead_blobs = parse_dead_blobs(&files.gc_stats().encode_into_vec());
@@ -178,7 +180,7 @@ impl Version {
             id: files.id(),
             active: Arc::clone(&latest.active_memtable),
             sealed: sealed.filter(|_| is_flushing),
-            bytes: shape.bytes() + blob_files.values().map(|file| file.bytes).sum::<u64>(),
+            bytes: sst_bytes + blob_files.values().map(|file| file.bytes).sum::<u64>(),
             runs,
             shape,
             blob_files,

@@ -21,6 +21,7 @@ use crate::disk::compaction::CompactionControl;
 use crate::disk::index;
 use crate::disk::keyspace::Keyspace;
 use crate::disk::levels::LAST_LEVEL;
+use crate::disk::output::copy_bytes;
 use crate::disk::version::{Run, Version, search};
 
 /// Most keys, and bytes of keys, that are kept for an SST.
@@ -188,7 +189,7 @@ impl Estimator {
                 self.samples.insert(sst.id(), state);
 
                 // Extrapolate from the samples to the whole file.
-                let bytes = sst.metadata.file_size;
+                let bytes = copy_bytes(sst);
                 let scale =
                     |part: u64| (bytes as f64 * (part as f64 / sampled.bytes.max(1) as f64)) as u64;
                 let dead = scale(sampled.dead);

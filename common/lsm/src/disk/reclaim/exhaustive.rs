@@ -22,6 +22,7 @@ use super::estimate::{Scope, Usage};
 use super::{COMPACTIONS_PER_STEP, Round, rewrite};
 use crate::disk::compaction;
 use crate::disk::levels::LAST_LEVEL;
+use crate::disk::output::copy_bytes;
 use crate::disk::version::Version;
 
 impl Round<'_> {
@@ -87,7 +88,7 @@ impl Round<'_> {
             };
             let (id, bounds) = (sst.id(), sst.metadata.key_range.clone());
             let usage = Usage {
-                bytes: sst.metadata.file_size,
+                bytes: copy_bytes(sst),
                 dead: 0,
             };
             let is_clean = !self.has_dead_value(&version, sst)?;
